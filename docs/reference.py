@@ -116,7 +116,7 @@ INTERNAL: Final[Mapping[str, str]] = {
     "MachineProcess": "bury next_deadline",
     "Registry": "names records_up address_of home_of incarnation_of is_alive is_suspected check_alive capable "
     "is_offered queues_of members is_there distance_to tells_activity tells_audit forget_agents forget close "
-    "has_met_nobody",
+    "has_met_nobody last_home_of certificate_of fingerprint_of is_current agents_of last_heard_ms is_gone",
     "Retention": "new_records",
     "Simulation": "injector",
     "Statistics": "frozen",

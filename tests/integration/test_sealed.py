@@ -69,6 +69,9 @@ async def test_a_sealed_message_survives_restarts_and_failures_of_its_handler(ho
         await b.register_agent(2)
         await a.registry.wait_for_agent(2)
         await b.leave_network()
+        await until(lambda: a.registry.agent(2) is None, "a knows that b has left")
+        with pytest.raises(zmesh.UnknownAgent, match=r"no node has it now: wait for it with .*wait_for_agent\(2\)"):
+            await agent.send(2, SECRET, sealed=True)
         receipt = await agent.send(2, SECRET, durable=True, sealed=True)
         again = await mesh.node("b")
         heard: list[bytes] = []
@@ -87,11 +90,11 @@ async def test_a_sealed_message_survives_restarts_and_failures_of_its_handler(ho
 async def test_what_was_sealed_for_one_node_is_refused_by_another_that_has_the_agent_now(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        agent, two = await a.register_agent(7), await b.register_agent(2)
+        agent, _ = await a.register_agent(7), await b.register_agent(2)
         await a.registry.wait_for_agent(2)
         await b.leave_network()
+        await until(lambda: a.registry.agent(2) is None, "a knows that b has left")
         receipt = await agent.send(2, SECRET, durable=True, sealed=True)
-        del two
         c = await mesh.node("c")
         heard: list[zmesh.AgentMessage] = []
         await c.register_agent(2, handler=heard.append)

@@ -143,8 +143,9 @@ class Agent:
         ``Receipt.handled`` describes. Raises ``JournalError`` as well.
 
         A ``sealed`` message is encrypted for the node that the agent is on now, and stays encrypted in every journal:
-        only that node can open it, not this one, and only for this agent. A signature proves its sender. Raises
-        ``UsageError`` if the node runs an earlier version of zmesh.
+        only that node can open it, not this one, and only for this agent. A signature proves its sender. If it is
+        durable too, the agent's node may be away, as long as this node still lists it. Raises ``UsageError`` if the
+        node runs an earlier version of zmesh.
         """
         # The hot path. This is ``Outbox.append`` written out, because the call would cost as much as the work.
         if get_ident() != self._thread_ident:
@@ -1048,8 +1049,13 @@ class Messenger:
         await self._until_known(agent, to)
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
+        if node_id is None and is_durable:
+            node_id = self._registry.last_home_of(to_agent)
         if node_id is None:
-            raise UnknownAgent(f"nothing can be sealed for agent {to_agent}: no node has it now")
+            raise UnknownAgent(
+                f"nothing can be sealed for agent {to_agent}, because no node has it now: "
+                f"wait for it with network.registry.wait_for_agent({to_agent}), and send again"
+            )
         if self._runtime.sealer is None or not self._registry.is_current(node_id):
             raise UsageError(f"node {node_id} runs an earlier version of zmesh, which cannot open sealed messages")
         data = checked_payload(payload, self._runtime.max_message_bytes)

@@ -281,6 +281,7 @@ class ListedNode:
     __slots__ = (
         "agents",
         "fingerprint",
+        "former_agents",
         "has_left",
         "heard_ms",
         "host",
@@ -294,6 +295,7 @@ class ListedNode:
     def __init__(self, record: NodeRecord, host: str, fingerprint: str, *, is_self: bool = False) -> None:
         self.record = replace(record, agents=())
         self.agents: dict[int, AgentRecord] = {}  # by id
+        self.former_agents: frozenset[int] = frozenset()  # those that it had when it last went away or restarted
         self.host = host
         self.fingerprint = fingerprint
         self.is_self = is_self
@@ -588,6 +590,11 @@ class Registry:
         homes = [node_id for node_id in self._directory.homes_of(agent_id) if self._nodes[node_id].routable]
         return next(filter(self._is_here, homes), homes[0] if homes else None)
 
+    def last_home_of(self, agent_id: int) -> str | None:
+        """The node that had an agent when it went away or restarted, as long as the node is listed."""
+        homes = [node for node in self._nodes.values() if agent_id in node.former_agents]
+        return max(homes, key=lambda node: node.heard_ms).record.node_id if homes else None
+
     def certificate_of(self, node_id: str) -> bytes | None:
         """The certificate that a node presents; None if the node is not known."""
         node = self._nodes.get(node_id)
@@ -775,6 +782,8 @@ class Registry:
         kept = [agent for agent_id, agent in after.items() if agent_id in before]
         changed = [agent for agent in kept if has_moved or before[agent.agent_id] != agent]
         node_id = node.record.node_id
+        if gone and (has_restarted or not node.routable):
+            node.former_agents = frozenset(before)
         if has_restarted:  # others may have taken over its ids: it has registered its agents anew
             node.seen_ms = 0
             for agent in kept:
