@@ -114,9 +114,9 @@ INTERNAL: Final[Mapping[str, str]] = {
     "StoredDeadLetters": "inbox",
     "KeyedAgents": "answer begin close nodes_changed owned rest",
     "MachineProcess": "bury next_deadline",
-    "Registry": "names records_up address_of home_of incarnation_of is_alive is_suspected check_alive capable "
-    "is_offered queues_of members is_there distance_to tells_activity tells_audit forget_agents forget close "
-    "has_met_nobody last_home_of certificate_of fingerprint_of is_current agents_of last_heard_ms is_gone",
+    "Registry": "names records_up address_of home_of incarnation_of is_alive check_alive capable "
+    "is_offered queues_of members is_there distance_to forget_agents forget close "
+    "has_met_nobody certificate_of agents_of",
     "Retention": "new_records",
     "Simulation": "injector",
     "Statistics": "frozen",

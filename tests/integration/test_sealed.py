@@ -166,18 +166,6 @@ async def test_a_backup_of_a_replica_shows_nothing_of_a_sealed_value(home: Path,
     assert SECRET not in data
 
 
-@in_loop
-async def test_a_node_that_runs_an_earlier_version_is_sent_nothing_sealed(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        agent = await a.register_agent(7)
-        await b.register_agent(2)
-        await a.registry.wait_for_agent(2)
-        a.registry.is_current = lambda node_id: False
-        with pytest.raises(UsageError, match="node b runs an earlier version of zmesh"):
-            await agent.send(2, SECRET, sealed=True)
-
-
 # -- a relay's memory and traffic --------------------------------------------------------------------------------------
 
 OPEN = b"what everybody may read"

@@ -53,7 +53,7 @@ class MeshActivity:
             return NodeActivity(node_id=node_id, statistics=own[0], sent_to=own[1], agents=own[2])
         if node_id not in self._registry.names():
             raise PeerLost(f"node {node_id} is not in the mesh")
-        if not self._registry.tells_activity(node_id):
+        if not self._registry._tells_activity(node_id):
             raise UsageError(f"node {node_id} runs an earlier version of zmesh, which does not report its activity")
         try:
             async with asyncio.timeout(timeout_s):

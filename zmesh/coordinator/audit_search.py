@@ -77,7 +77,7 @@ class AuditSearch:
             entries, trouble = await self._search(query)
         elif not self._registry.is_alive(node_id):
             trouble = AWAY
-        elif self._registry.tells_audit(node_id):
+        elif self._registry._tells_audit(node_id):
             entries, trouble = await self._ask(node_id, query, timeout_s)
         else:
             trouble = EARLIER

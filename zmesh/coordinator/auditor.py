@@ -119,7 +119,7 @@ class Auditor:
             return
         if self._checkpoint_at is None and not event.startswith("log."):
             self._checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, self._checkpointed_at + CHECKPOINT_S)
-        more.setdefault("key", self._registry.fingerprint_of(who))
+        more.setdefault("key", self._registry._fingerprint_of(who))
         now_ms = self._runtime.wall_ms()
         self._log.note(
             AuditEntry(at_ms=now_ms, event=event, node=self._runtime.node_id, who=who, target=target, **more)
@@ -163,7 +163,7 @@ class Auditor:
                 _MEMBER_EVENTS[kind],
                 name,
                 notice.host,
-                key=notice.fingerprint or self._registry.fingerprint_of(name),
+                key=notice.fingerprint or self._registry._fingerprint_of(name),
                 outcome="allowed" if is_new else "",
                 rule="certificate" if is_new else "",
                 detail=detail,

@@ -275,7 +275,7 @@ class Coordination:
         if not current or str(current) != incarnation:
             return bool(current)
         link = self._links.get(name)
-        is_cut = link is not None and link.is_seeking and self._registry.is_suspected(name)
+        is_cut = link is not None and link.is_seeking and self._registry._is_suspected(name)
         return is_cut or not self._registry.is_alive(name)
 
     # -- maintenance ---------------------------------------------------------------------------------------------------

@@ -518,7 +518,7 @@ class Maintenance:
         check_timeout(timeout_s, is_optional=False)
         if node_id not in self._registry.names():
             raise UsageError(f"no node {node_id!r} is in the mesh{nearest(node_id, self._registry.names())}")
-        if not self._registry.tells_activity(node_id):
+        if not self._registry._tells_activity(node_id):
             raise UsageError(
                 f"node {node_id} runs an earlier version of zmesh: drain it at its own prompt, or by drain() in its "
                 "program"
@@ -576,7 +576,7 @@ async def flushed(plane: DataPlane, registry: Registry, timeout_s: float) -> int
         async with asyncio.timeout(timeout_s):
             for link in links:
                 link.flush()
-                if link.unacknowledged and link.is_reachable and not registry.is_gone(link.node_id):
+                if link.unacknowledged and link.is_reachable and not registry._is_gone(link.node_id):
                     await link.acknowledged(link.next_record - 1)
     except (TimeoutError, NetworkError):
         pass  # the remaining records are counted below, and the links report them when they close

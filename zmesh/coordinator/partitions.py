@@ -118,7 +118,7 @@ class Partitions:
         """Handle an event of a member."""
         record, now = event.record, self._runtime.clock()
         if event.kind is MemberEventKind.DIED and not event.has_ended and not record.client:
-            since_ms = self._registry.last_heard_ms(record.node_id) or self._runtime.wall_ms()
+            since_ms = self._registry._last_heartbeat_of(record.node_id) or self._runtime.wall_ms()
             self._detector.add_silent(now, record.node_id, record.machine, since_ms)
         elif event.kind is not MemberEventKind.SUSPECTED:
             self._detector.is_known(now, record.node_id)

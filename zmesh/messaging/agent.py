@@ -1050,13 +1050,13 @@ class Messenger:
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
         if node_id is None and is_durable:
-            node_id = self._registry.last_home_of(to_agent)
+            node_id = self._registry._last_home_of(to_agent)
         if node_id is None:
             raise UnknownAgent(
                 f"nothing can be sealed for agent {to_agent}, because no node has it now: "
                 f"wait for it with network.registry.wait_for_agent({to_agent}), and send again"
             )
-        if self._runtime.sealer is None or not self._registry.is_current(node_id):
+        if self._runtime.sealer is None or not self._registry._is_current(node_id):
             raise UsageError(f"node {node_id} runs an earlier version of zmesh, which cannot open sealed messages")
         data = checked_payload(payload, self._runtime.max_message_bytes)
         data = self._runtime.sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))

@@ -90,7 +90,7 @@ class Recipients:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
 
     def shares_work(self, node_id: str) -> bool:
-        return self._registry.is_current(node_id)
+        return self._registry._is_current(node_id)
 
     def stand_in(self, wanted: AnyOf, from_agent: int) -> int | None:
         if isinstance(wanted, GroupQueue):
@@ -145,7 +145,7 @@ class Recipients:
         return receipt
 
     def _knows_members(self, node_id: str) -> bool:
-        return node_id == self._runtime.node_id or self._registry.is_current(node_id)
+        return node_id == self._runtime.node_id or self._registry._is_current(node_id)
 
     def _copies(self, from_agent: int, group: str) -> Iterator[Copy]:
         keys = self._keys_of(group)

@@ -590,7 +590,7 @@ class Registry:
         homes = [node_id for node_id in self._directory.homes_of(agent_id) if self._nodes[node_id].routable]
         return next(filter(self._is_here, homes), homes[0] if homes else None)
 
-    def last_home_of(self, agent_id: int) -> str | None:
+    def _last_home_of(self, agent_id: int) -> str | None:
         """The node that had an agent when it went away or restarted, as long as the node is listed."""
         homes = [node for node in self._nodes.values() if agent_id in node.former_agents]
         return max(homes, key=lambda node: node.heard_ms).record.node_id if homes else None
@@ -600,22 +600,22 @@ class Registry:
         node = self._nodes.get(node_id)
         return node.record.certificate if node is not None else None
 
-    def fingerprint_of(self, node_id: str) -> str:
+    def _fingerprint_of(self, node_id: str) -> str:
         """The fingerprint of the key that a node has proved to hold; "" if the node is not known."""
         node = self._nodes.get(node_id)
         return node.fingerprint if node is not None else ""
 
-    def is_current(self, node_id: str) -> bool:
+    def _is_current(self, node_id: str) -> bool:
         """Whether the node's version has policies, notes about them, and sealed messages."""
         node = self._nodes.get(node_id)
         return node is not None and node.record.has_policies
 
-    def tells_activity(self, node_id: str) -> bool:
+    def _tells_activity(self, node_id: str) -> bool:
         """Whether the node can be asked for its activity."""
         node = self._nodes.get(node_id)
         return node is not None and node.record.tells_activity
 
-    def tells_audit(self, node_id: str) -> bool:
+    def _tells_audit(self, node_id: str) -> bool:
         """Whether the node can be asked for the audit log of its machine."""
         node = self._nodes.get(node_id)
         return node is not None and node.record.tells_audit
@@ -630,7 +630,7 @@ class Registry:
         node = self._nodes.get(node_id)
         return node.record.incarnation if node is not None else 0
 
-    def last_heard_ms(self, node_id: str) -> int:
+    def _last_heartbeat_of(self, node_id: str) -> int:
         """``NodeInfo.last_heartbeat`` of a node; 0 if it is not known."""
         node = self._nodes.get(node_id)
         return self._heard(node) if node is not None else 0
@@ -639,12 +639,12 @@ class Registry:
         """Whether the node was not declared dead, or has been heard from since."""
         return self._nodes[node_id].status is not NodeStatus.DISCONNECTED
 
-    def is_gone(self, node_id: str) -> bool:
+    def _is_gone(self, node_id: str) -> bool:
         """Whether the node has left, or was declared dead. Other nodes may be unknown here."""
         node = self._nodes.get(node_id)
         return node is not None and not self._is_here(node_id)
 
-    def is_suspected(self, node_id: str) -> bool:
+    def _is_suspected(self, node_id: str) -> bool:
         """Whether the node is silent, and not declared dead yet."""
         return self._nodes[node_id].liveness is NodeStatus.INACTIVE
 
