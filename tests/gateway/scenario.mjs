@@ -30,9 +30,9 @@ export async function run(connect, url, newToken) {
   // Connections break while messages go both ways.
   const numbers = [];
   const leave = await mesh.join("numbers", (message) => numbers.push(Number(message.text)));
-  let listed = 0;
+  let listed = [];
   const stopPresence = mesh.presence(({ agents }) => {
-    listed = agents.length;
+    listed = agents.flatMap((agent) => agent.capabilities).sort();
   });
   const answers = [];
   for (let round = 0; round < ROUNDS; round++) {

@@ -39,6 +39,7 @@ CHROMIUM_FLAGS = [
 ]
 LIBRARY = websocket.STATIC / "zmesh.js"
 MANUAL = Path(__file__).parents[2] / "docs" / "websocket.md"
+CAPABILITIES = ("count", "cut", "items", "ask me", "publish no more", "restart", "publish")  # that the scenario uses
 ASKED = 24 * 5  # in the scenario
 TOKEN_S = 2.5  # so that several expire while a scenario runs
 
@@ -110,7 +111,7 @@ class Stage:
 
     async def begin(self, office: AgentNetwork) -> None:
         self.agent = await office.register_agent()
-        for name in ("count", "cut", "items", "ask me", "publish no more", "restart", "publish"):
+        for name in CAPABILITIES:
             handler = getattr(self, name.replace(" ", "_"))
             await office.register_agent(capabilities=[name], handler=handler)
 
@@ -271,7 +272,7 @@ async def test_a_program_goes_on_where_it_was(
     assert report["items"] == 3000
     assert report["asked"] == "HELLO 1000"
     assert report["visits"] == 3
-    assert report["listed"] == 10
+    assert report["listed"] == sorted([*CAPABILITIES, "program"])
     assert report["lost"] == "SessionLost"
     assert report["missed"] == {"count": None, "group": "numbers"}
     assert (report["resumed"], report["isAnotherAgent"]) == (False, True)
