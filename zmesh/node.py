@@ -532,6 +532,7 @@ class Node:
         await self.plane.mailboxes.stop_handlers(leaving)  # their last writes still reach other nodes
         self.messenger.groups.trees.leave()
         await self.shared.leave()
+        self.policy.leave()
         left = await flushed(self.plane, self.registry, DRAIN_TIMEOUT_S)
         if left:
             # Some records belong to no agent. Lost messages of agents are reported separately, each with its cause.

@@ -19,7 +19,7 @@ from zmesh.core.raft.messages import VoteRequest
 from zmesh.errors import MessageRefused
 from zmesh.gateway.assistant import AllRights, Assistant
 from zmesh.gateway.server import ServerSettings, serving
-from zmesh.security import PolicyError
+from zmesh.security import Keystore, PolicyError
 from zmesh.state.channel import Service
 from zmesh.state.levels import notes_of
 from zmesh.tools.commands import CommandContext
@@ -220,7 +220,31 @@ async def test_observing_refuses_nothing_and_lists_what_would_be_refused(home: P
         status = await hub.policy_status()
         assert status.is_observed
         assert [(each.node, each.what) for each in status.refusals] == [("phone", "ask doors")]
-        assert (await phone.policy_status()).refusals == []  # it is no administrator
+        seen = {node.node_id: node.refusals for node in (await phone.policy_status()).nodes}
+        assert seen["hub"] == ()  # it is no administrator
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+@in_loop
+async def test_observing_lists_what_a_short_program_did_and_no_more(home: Path, is_client: bool) -> None:
+    """No other node sees what it publishes, joins or reads. The audit log has each refusal once."""
+    async with Mesh(home) as mesh:
+        hub = await mesh.node("hub")
+        await apply(hub, b'[hub]\nnodes = ["hub"]\nmay.do = "everything"\n', observe=True)
+        phone = await mesh.node("phone", client=is_client)
+        await until(lambda: node_of(phone).access.is_observing, "it has the policy")
+        agent = await phone.register_agent()
+        await agent.publish("gossip", b"")
+        await agent.join_group("secrets")
+        await phone.state.put("diary", b"", consistency=zmesh.ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
+        await phone.state.get("wallet")
+        name = phone.node_id.partition("/")[0]
+        await phone.leave_network()
+        listed = {(each.node, each.what) for each in (await hub.policy_status()).refusals}
+    acts = ["publish to gossip", "subscribe to secrets", "write diary", "read wallet"]
+    assert listed == {(name, act) for act in acts}
+    logged = [each for each in Keystore(home, "default").audit().entries() if each.target == "publish to gossip"]
+    assert [each.count for each in logged] == [1]
 
 
 @in_loop

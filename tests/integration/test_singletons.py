@@ -180,8 +180,10 @@ async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(home: Path)
         for _ in range(2):
             with pytest.raises(zmesh.Refused, match="lock"):
                 await a.coordinator.singleton("w", lambda: None)
-            with pytest.raises(zmesh.Refused, match="lock"):
+            with pytest.raises(zmesh.Refused, match=r'may\.ask = \["accounts"\]'):
                 await a.coordinator.keyed("accounts")
+            with pytest.raises(zmesh.Refused, match=r'may\.offer = \["accounts"\]'):
+                await a.coordinator.keyed("accounts", lambda key, state: None)
 
 
 @in_loop

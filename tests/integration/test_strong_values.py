@@ -135,8 +135,12 @@ async def test_a_lock_is_taken_without_waiting_only_if_it_is_free(home: Path, st
 async def test_who_waits_too_long_for_a_lock_is_told(home: Path, strong: str | None) -> None:
     async with pair(home, strong) as (a, b):
         async with a.coordinator.lock("door"):
-            with pytest.raises(zmesh.RequestTimeout, match="not free within"):
-                await b.coordinator.lock("door", timeout_s=0.2).acquire()
+            for timeout_s in (0.2, 2.0, 20.0):  # on a busy machine the store may not even answer in time
+                with pytest.raises(zmesh.RequestTimeout, match=f"within {timeout_s:g} s") as waited:
+                    await b.coordinator.lock("door", timeout_s=timeout_s).acquire()
+                if "did not answer" not in str(waited.value):
+                    break
+            waited.match("the lock was not free")
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S):
             pass
 

@@ -23,7 +23,7 @@ from zmesh.core.strong import (
 from zmesh.security.access import AccessControl
 from zmesh.security.policy import Act
 from zmesh.security.policy_file import read_policy
-from zmesh.state.strong.guard import StrongGuard, needs_of
+from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of
 from zmesh.state.strong.store import enter
 from zmesh.wire.strong import GroupAction, ManageGroup, SubmitCommands, WatchKeys, encode_command
 
@@ -58,7 +58,10 @@ may.lock = ["washing"]
         (Txn((), (Get("~leader/line/01"),)), [(LOCK, "line")]),
         (Txn((), (Range("~lock/"),)), [(LOCK, ">")]),
         (Txn((), (Get("~placement"),)), []),
-        (Txn((), (Put("~placement", b""),)), [(READ, ">"), (WRITE, ">")]),
+        (Txn((), (Put("~placement", b""),)), [PLACING]),
+        (Txn((), (Range("~work/scheduler/queue/"),)), [(LOCK, "scheduler")]),
+        (Txn((), (Range("~work/account/"),)), [(Act.ASK, "account")]),
+        (Txn((), (Put("~work/account/slot/7", b""),)), [(Act.OFFER, "account")]),
     ],
 )
 def test_needs(txn: Txn, needs: list[tuple[Act, str]]) -> None:
@@ -82,7 +85,7 @@ def guard() -> StrongGuard:
     access = AccessControl("hub", Everybody(), lambda node, certificate: ())
     access.install(POLICY)
     keys = {5: ["~lock/washing/05"], 6: ["~lock/doors/06"]}
-    return StrongGuard(access, lambda lease: keys[lease])
+    return StrongGuard("hub", access, lambda lease: keys[lease])
 
 
 def submit(*commands: object) -> SubmitCommands:

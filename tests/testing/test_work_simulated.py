@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from types import FunctionType
 from typing import Any
 
@@ -11,14 +13,16 @@ import pytest
 
 from tests.integration.meshes import node_of
 from tests.subjects.work import KeyedSubject, WorkSubject
-from zmesh import AgentMessage, AgentNetwork, NetworkConfig
+from zmesh import AgentMessage, AgentNetwork, NetworkConfig, NetworkError
 from zmesh.config import PLAIN_SETTINGS, PresetName
 from zmesh.coordinator import keyed, singletons
 from zmesh.coordinator.keyed import KeyedAgents
+from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.singletons import TRUST_S, Singleton
 from zmesh.core.strong import HeldLease
+from zmesh.state.strong.guard import StrongGuard
 from zmesh.state.strong.store import Lock
-from zmesh.testing import Place, Simulation, direct, draw_scenario, run_trial
+from zmesh.testing import LivenessFailure, Place, Simulation, between, direct, draw_scenario, run_trial
 from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.simulation import CoroutineProcess
 
@@ -63,7 +67,9 @@ async def offer_agent(
             await work()
 
     store = node_of(network).shared.strong.client
-    agents = KeyedAgents("w", lambda _key, _state: Worker(), store, network.node_id, TTL_S, 1e6, 1e6, TRUST_S, is_gone)
+    agents = KeyedAgents(
+        "w", lambda _key, _state: Worker(), store, network.node_id, TTL_S, 1e6, 1e6, TRUST_S, is_gone, is_gone
+    )
     await agents.begin(await network.register_agent(handler=agents.answer), is_resting=False)
     asked.append(asyncio.create_task(agents.request("key", idempotent=True)))
     return agents
@@ -368,3 +374,147 @@ def test_a_lock_outlasts_its_lease_where_a_renewal_takes_more_than_a_second() ->
     finally:
         simulation.close()
     assert was_held == [True]
+
+
+# -- nodes that return, and policies that change -----------------------------------------------------------------------
+
+
+class Workplace:
+    """Nodes that offer a singleton and keyed agents, and what has happened to the work on each."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation = simulation
+        self.policy = b""  # the first node applies it
+        self.holders: list[str] = []  # of the singleton, one after the other
+        self.agents: Counter[tuple[str, str]] = Counter()  # by node and key: those that were made and not stopped
+        self.answering: set[bytes] = set()  # the nodes that answered the caller's last round
+
+    async def stay(self, place: Place) -> None:
+        async with place.network as network:
+            await network.state.strong("key").put(b"")
+            applied = b""
+            while place.name == "n0":
+                if applied != self.policy:
+                    await network.apply_policy(applied := self.policy)
+                await asyncio.sleep(0.5)
+            await asyncio.Event().wait()
+
+    async def work(self, place: Place) -> None:
+        agents = self.agents
+
+        class Named:
+            def __init__(self, key: str, _state: object) -> None:
+                self.name = place.name, key
+                agents[self.name] += 1
+
+            def handle(self, _message: AgentMessage) -> bytes:
+                return place.name.encode()
+
+            def stop(self) -> None:
+                agents[self.name] -= 1
+
+        async def schedule() -> None:
+            self.holders.append(place.name)
+            await asyncio.Event().wait()
+
+        async with place.network as network:
+            await network.coordinator.singleton("scheduler", schedule)
+            await network.coordinator.keyed("named", Named)
+            await asyncio.Event().wait()
+
+    async def call(self, place: Place) -> None:
+        async with place.network as network:
+            agents = await network.coordinator.keyed("named")
+            while True:
+                with suppress(NetworkError):
+                    self.answering = {(await agents.request(f"key{number}")).payload for number in range(10)}
+                await asyncio.sleep(0.5)
+
+    async def start(self, main: Callable[[Place], Coroutine[Any, Any, None]], *names: str) -> None:
+        for name in names:
+            self.simulation.start(name, main)
+            await asyncio.sleep(3.0)
+
+    async def until_answered_by(self, *names: bytes, within_s: float = 10.0) -> None:
+        await self.simulation.until(lambda: self.answering == set(names), within_s, f"{names} answer")
+
+    def has_dropped_agents(self, name: str) -> bool:
+        """Whether a node has made an agent again without stopping it before, as after a lost lease."""
+        return any(node == name and made > 1 for (node, _), made in self.agents.items())
+
+
+def play(scenario: Callable[[Workplace], Coroutine[Any, Any, None]]) -> Workplace:
+    simulation = Simulation(0)
+    mesh = Workplace(simulation)
+    try:
+        direct(simulation.world, scenario(mesh))
+        return mesh
+    finally:
+        simulation.close()
+
+
+async def return_to_the_store_first(mesh: Workplace) -> None:
+    """A node is cut off, and reaches the strong store again before it hears that the other host is alive."""
+    await mesh.start(mesh.stay, "n0", "n1", "n2")
+    await mesh.start(mesh.work, "back", "steady")
+    await mesh.start(mesh.call, "caller")
+    with mesh.simulation.rules(*between(["back"], ["steady"])):
+        with mesh.simulation.partition("back"):
+            await asyncio.sleep(TTL_S + 3.0)
+        assert (mesh.holders, mesh.answering) == (["back", "steady"], {b"steady"})
+        await asyncio.sleep(1.5)
+    await asyncio.sleep(TTL_S)
+    await mesh.until_answered_by(b"back", b"steady")
+
+
+def test_a_node_that_returns_takes_no_work_from_one_that_it_still_takes_for_dead() -> None:
+    mesh = play(return_to_the_store_first)
+    assert (mesh.holders, mesh.has_dropped_agents("steady")) == (["back", "steady"], False)
+
+
+def test_it_would_if_it_trusted_its_view_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Partitions, "knows_the_dead", lambda _self: True)
+    assert len(play(return_to_the_store_first).holders) > 2
+
+
+def policy_for(*hosts: str) -> bytes:
+    return f"""
+        [hub]
+        nodes = ["n0"]
+        may.do = "everything"
+
+        [hosts]
+        nodes = {list(hosts)}
+        may.offer = ["named"]
+        may.lock = ["scheduler"]
+
+        [callers]
+        nodes = ["caller"]
+        may.ask = ["named"]
+    """.encode()
+
+
+async def forbid_the_first_host(mesh: Workplace) -> None:
+    await mesh.start(mesh.stay, "n0")
+    await mesh.start(mesh.work, "first", "second")
+    await mesh.start(mesh.call, "caller")
+    mesh.policy = policy_for("first", "second")
+    await asyncio.sleep(2.0)
+    mesh.answering.clear()
+    await mesh.until_answered_by(b"first", b"second")
+    mesh.policy = policy_for("second")
+    await mesh.until_answered_by(b"second", within_s=TTL_S + 5.0)
+    await mesh.simulation.until(lambda: mesh.holders == ["first", "second"], 3.0, "the singleton has moved too")
+    mesh.policy = policy_for("first", "second")
+    await mesh.until_answered_by(b"first", b"second")
+
+
+def test_work_moves_away_from_a_node_that_a_new_policy_forbids_to_do_it(caplog: pytest.LogCaptureFixture) -> None:
+    play(forbid_the_first_host)
+    assert caplog.text.count("scheduler cannot be offered now: the policy of the mesh does not let first lock") == 1
+
+
+def test_it_would_stay_if_its_leases_were_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StrongGuard, "renewable", lambda _self, _node_id, message: message)
+    with pytest.raises(LivenessFailure):
+        play(forbid_the_first_host)

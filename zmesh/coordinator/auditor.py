@@ -218,6 +218,7 @@ class Auditor:
                 detail = "more refusals, from sources that earlier entries name, or that were too many to name"
                 self.note(AuditEvent.CONNECTION_REFUSED, count=more, outcome="refused", rule=kind, detail=detail)
         refused = Counter({(each.node, each.what): each.count for each in self._runtime.access.refusals()})
+        refused -= self._runtime.access.logged_elsewhere
         is_observing = self._runtime.access.is_observing
         for key, total in refused.items():
             before = self._refused[key]

@@ -13,10 +13,9 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.coordinator.keyed import IDLE_S, Factory, KeyedAgents
-from zmesh.coordinator.partitions import Partitions
+from zmesh.coordinator.partitions import REVIEW_S, Partitions
 from zmesh.coordinator.singletons import (
     QUEUE,
-    WORK,
     Periodic,
     Report,
     Singleton,
@@ -33,7 +32,9 @@ from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.model import MeshStatus, check_timeout
 from zmesh.registry.registry import Registry, RegistryEventKind
-from zmesh.state.strong.guard import LOCKS
+from zmesh.security.access import KEYED
+from zmesh.security.policy import Act
+from zmesh.state.strong.guard import LOCKS, WORK
 from zmesh.state.strong.store import TTL_S, Election, Lock, StrongStore, checked_lock_name, checked_lock_ttl, turn_of
 
 logger = logging.getLogger("zmesh.work")
@@ -83,7 +84,7 @@ class Coordination:
         self._thread = LoopThread(asyncio.get_running_loop())
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
-        self._is_following = False
+        self._is_following = self._is_healing = False
         self._is_resting = self._has_left = False
 
     def lock(self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
@@ -173,7 +174,9 @@ class Coordination:
         self._check_joined()
         if checked_lock_name(name) in self._singletons and self._singletons[name].is_offered:
             raise UsageError(f"this node offers the work {name!r} already: stop() that first, or choose another name")
-        singleton = Singleton(name, work, self._store, self._process, ttl_s, self._trust_s, self._is_gone, self._report)
+        singleton = Singleton(
+            name, work, self._store, self._process, ttl_s, self._trust_s, self._has_ended, self._report
+        )
         self._follow()
         self._singletons[name] = singleton
         if not self._is_resting:
@@ -201,9 +204,9 @@ class Coordination:
         ``factory``.
 
         ``factory(key, state)`` creates an agent: an object with ``handle(message)``, which answers as the handler of
-        any agent does, and gets one message at a time. ``state`` is a strong value for data that must survive the
-        agent. Only the node that runs the agent can write it. After ``idle_s`` without a message, the agent ends. Its
-        ``stop()`` is called first, if it has one, as it is before the agent moves.
+        any agent does, and gets one message at a time. ``state`` is the strong value with the key "NAME/KEY", for data
+        that must survive the agent. Writes of an agent that has moved are refused. After ``idle_s`` without a message,
+        the agent ends. Its ``stop()`` is called first, if it has one, as it is before the agent moves.
 
         A node whose event loop is blocked keeps its agents for ``ttl_s``. Raises ``UsageError``, ``Refused``.
         """
@@ -224,10 +227,13 @@ class Coordination:
             self._request_timeout_s,
             self._trust_s,
             self._is_gone,
+            self._has_ended,
         )
+        if factory is not None:
+            self._runtime.access.check(Act.OFFER, name)
         self._keyed[name] = keyed
         self._follow()
-        agent = self._messenger.register(None, (), keyed.answer, {"keyed": name}, None, 1)
+        agent = self._messenger.register(None, (), keyed.answer, {KEYED: name}, None, 1)
         try:
             await keyed.begin(agent, is_resting=self._is_resting)
         except BaseException:  # the caller gets no object to use them with
@@ -277,6 +283,24 @@ class Coordination:
         link = self._links.get(name)
         is_cut = link is not None and link.is_seeking and self._registry._is_suspected(name)
         return is_cut or not self._registry.is_alive(name)
+
+    def _has_ended(self, process: str) -> bool:
+        """Whether this node may revoke the leases of a process. If it cannot tell yet, it looks again when it can."""
+        if not self._is_gone(process):
+            return False
+        name, _, incarnation = process.partition(" ")
+        if self._partitions.knows_the_dead() or str(self._registry.incarnation_of(name)) != incarnation:
+            return True
+        if not self._is_healing:
+            self._is_healing = True
+            self._runtime.spawn(self._review_when_healed())
+        return False
+
+    async def _review_when_healed(self) -> None:
+        while not self._partitions.knows_the_dead():  # noqa: ASYNC110  # the time of that moves while the cut lasts
+            await asyncio.sleep(REVIEW_S)
+        self._is_healing = False
+        self._nodes_changed()
 
     # -- maintenance ---------------------------------------------------------------------------------------------------
 

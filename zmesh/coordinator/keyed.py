@@ -22,13 +22,14 @@ from zlib import crc32
 
 import msgspec
 
-from zmesh.coordinator.singletons import RETRY_S, TRUST_S, WORK, LeasedWork
+from zmesh.coordinator.singletons import LOOK_S, REFUSED_RETRY_S, RETRY_S, TRUST_S, LeasedWork, OfferRetry
 from zmesh.core.strong import GRACE, Compare, CompareTarget, Delete, KeyValue, LeaseGone, Operation, Put, Relation, Txn
 from zmesh.errors import MinorityPartition, NetworkError, PeerLost, Refused, RequestTimeout, UnknownAgent, UsageError
 from zmesh.loop import finished
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.arguments import check_seconds
 from zmesh.model import AgentMessage
+from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import (
     ANSWER_S,
     TIMEOUT_S,
@@ -192,14 +193,18 @@ class KeyedAgents:
         request_timeout_s: float,
         trust_s: float,
         is_gone: Callable[[str], bool],
+        has_ended: Callable[[str], bool],
     ) -> None:
-        """``process`` is this node's name and incarnation. Raises ``UsageError``."""
+        """``process`` is this node's name and incarnation. Raises ``UsageError``.
+
+        A process gets no requests while it ``is_gone``, and its lease is revoked when it ``has_ended``.
+        """
         self.name = checked_lock_name(name)  # the same on all nodes
         self._factory, self._store, self._process, self._idle_s = factory, store, process, idle_s
         self._ttl_s = checked_lock_ttl(ttl_s)
         self._request_timeout_s = request_timeout_s
         self._trust_s = self._longest_trust_s = trust_s  # of this node, and the longest of all hosts
-        self._is_gone = is_gone
+        self._is_gone, self._has_ended = is_gone, has_ended
         self._prefix = f"{WORK}{name}/"
         self._hosts: dict[str, Host] = {}
         self._slots = [Slot() for _ in range(SLOTS)]
@@ -316,7 +321,7 @@ class KeyedAgents:
                     known.set_exception(error)
                 elif not known.done():
                     known.set_result(None)
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(REFUSED_RETRY_S if isinstance(error, Refused) else RETRY_S)
 
     def _forget_table(self) -> None:
         self._hosts.clear()
@@ -357,7 +362,7 @@ class KeyedAgents:
 
     async def _offer(self) -> None:
         """Keep an entry among the hosts, and make another one when its lease is lost."""
-        place = f"{self._prefix}node/{self._process}/"
+        place, retry = f"{self._prefix}node/{self._process}/", OfferRetry(self.name)
         while True:
             term = Lock(self._store, place, self._ttl_s, None, self._own_entry(), trust_s=self._trust_s)
             try:
@@ -365,10 +370,9 @@ class KeyedAgents:
                 self._term = term
                 self._review()
                 await term.lost()
-                logger.warning("this node was cut off, so its agents of %r have ended", self.name)
+                logger.warning("this node could not renew its lease, so its agents of %r have ended", self.name)
             except NetworkError as error:
-                logger.debug("%r cannot be offered now: %s", self.name, error)
-                await asyncio.sleep(RETRY_S)
+                await retry.pause(error)
             finally:
                 self._term, self._held_until = None, 0.0
                 self._drop_all()
@@ -486,11 +490,17 @@ class KeyedAgents:
         if first is not None and first.entry.process == self._process:
             for host in self._hosts.values():
                 if host not in living:
-                    self._spawn(self._end(host.lease), ())
+                    self._spawn(self._end(host), ())
 
-    async def _end(self, lease: int) -> None:
-        with suppress(NetworkError):  # otherwise the lease expires
-            await self._store.revoke(lease, ANSWER_S)
+    async def _end(self, host: Host) -> None:
+        """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""
+        while (term := self._term) is not None and not term.is_lost:
+            if term.is_held:
+                with suppress(NetworkError):  # otherwise the lease expires
+                    if self._has_ended(host.entry.process):
+                        await self._store.revoke(host.lease, ANSWER_S)
+                return
+            await asyncio.sleep(LOOK_S / 5)
 
     # -- answers -------------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final
 
 from zmesh.errors import NetworkError, UsageError
@@ -18,15 +19,16 @@ from zmesh.messaging.dispatcher import Questions
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.registry.registry import Registry
-from zmesh.security.access import NodePolicy, PolicyStatus, Refusal, explain_refusal
+from zmesh.security.access import NodePolicy, PolicyStatus, Refusal, explain_refusal, machine_of
 from zmesh.security.policy import Act
 from zmesh.security.policy_file import PolicyError, read_policy
 from zmesh.security.policy_order import PolicyOrder
 from zmesh.security.policy_sentences import PolicyAnswer, PolicySentence, ask_policy, parse_sentence
-from zmesh.wire.data import MAX_REFUSALS, AskPolicy, PolicyReport
+from zmesh.wire.data import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
 
 logger = logging.getLogger("zmesh.policy")
 ANSWER_S: Final = 2.0  # for the report of one node
+MAX_INHERITED: Final = 2**32  # refusals of one kind from one node, so that the sum fits into a report
 POLL_S: Final = 0.05  # between two checks how many nodes have a new policy
 
 
@@ -49,6 +51,7 @@ class MeshPolicy:
         self._questions = Questions(self._runtime, plane.dispatcher, PolicyReport)
         self._order: PolicyOrder | None = None
         plane.dispatcher.register_note(AskPolicy, self._asked)
+        plane.dispatcher.register_note(RefusalsLeft, self._inherit)
         if order is not None:
             self.take(order)
 
@@ -131,11 +134,41 @@ class MeshPolicy:
         order = self._order
         own = self._own()
         is_administrator = order is not None and self._administers(outbox.origin.node_id, order)
-        refusals = [(each.node, each.what, each.count) for each in own.refusals] if is_administrator else []
+        shown = own.refusals if is_administrator else ()
+        refusals = [(each.node, each.what[:MAX_DETAIL_CHARS], each.count) for each in shown]
         if outbox.closed is None:
             outbox.append_note(PolicyReport(note.ticket, own.number, refusals))
 
     def _administers(self, node_id: str, order: PolicyOrder) -> bool:
         """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
-        is_signer = node_id.partition("/")[0] == order.by.partition("/")[0]
-        return is_signer or self._access.is_granted(node_id, Act.ADMINISTER)
+        return machine_of(node_id) == machine_of(order.by) or self._access.is_granted(node_id, Act.ADMINISTER)
+
+    # -- refusals of programs that end ---------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Pass what was refused to this machine on to a node that stays, so that short programs are listed too.
+
+        That is the oldest node of this machine, or else of those that may see refusals.
+        """
+        own, order = self._runtime.node_id, self._order
+        machine = machine_of(own)
+        refusals = [(each.what[:MAX_DETAIL_CHARS], each.count) for each in self._own().refusals if each.node == machine]
+        if order is None or not refusals:
+            return
+        heirs = [
+            (not is_near, record.incarnation, record.node_id)
+            for record in self._registry.records_up()
+            if record.has_policies and not record.client and record.node_id != own
+            if (is_near := machine_of(record.node_id) == machine) or self._administers(record.node_id, order)
+        ]
+        if heirs:
+            with suppress(NetworkError):  # that node is leaving too
+                self._link_to(min(heirs)[-1]).append_note(RefusalsLeft(order.number, refusals))
+
+    def _inherit(self, outbox: Outbox, note: RefusalsLeft) -> None:
+        if self._order is None or self._order.number != note.number:
+            return
+        sender = outbox.origin.node_id
+        has_log = not any(record.node_id == sender and record.client for record in self._registry.records_up())
+        for what, count in note.refusals:
+            self._access.count_refusal(sender, what, min(count, MAX_INHERITED), is_logged=has_log)

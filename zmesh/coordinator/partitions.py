@@ -20,6 +20,7 @@ REVIEW_S: Final = 0.25
 # the longest time between two nodes that fall silent in one partition, since they are not detected at once
 TOGETHER_S: Final = 5.0
 STRAGGLER_S: Final = 15.0  # after the other nodes are back, before the only machine that is still silent counts as dead
+HEALING_S: Final = 5.0  # after this node was in a minority, until it has heard again from all nodes that are alive
 
 
 class SilentNode(Struct):
@@ -106,13 +107,17 @@ class Partitions:
         self._runtime, self._registry, self._has_majority = runtime, registry, has_majority
         self._detector = PartitionDetector()
         self._changes: EventStream[MeshStatus] = EventStream()
-        self._review_at = 0.0
+        self._review_at = self._healed_at = 0.0
         self.status = MeshStatus()
         runtime.call_each_tick(self._review)
 
     def watch(self) -> AsyncIterator[MeshStatus]:
         """Yield the status now, and then each new one."""
         return self._changes.watch(lambda: (self.status,))
+
+    def knows_the_dead(self) -> bool:
+        """Whether the nodes that count as dead here are likely to be. A node that was cut off takes all for dead."""
+        return self._runtime.clock() >= self._healed_at
 
     def take(self, event: MemberEvent) -> None:
         """Handle an event of a member."""
@@ -131,6 +136,8 @@ class Partitions:
             self._detector.is_known(now, node_id)  # the registry has forgotten it, so the mesh goes on without it
         self._detector.review(now, self._sees_other_machines)
         before, missing, has_majority = self.status, self._detector.missing(), self._has_majority()
+        if has_majority is False:
+            self._healed_at = now + HEALING_S
         if (missing, has_majority) != (before.missing, before.has_majority):
             since_ms = before.since_ms
             if missing and not before.missing:

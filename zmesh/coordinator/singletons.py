@@ -27,6 +27,7 @@ import msgspec
 from zmesh.core.strong import GRACE, Delete, KeyValue, Put
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.loop import finished
+from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import (
     ANSWER_S,
     Lock,
@@ -44,13 +45,13 @@ logger = logging.getLogger("zmesh.work")
 TRUST_S: Final = 0.6  # short, so that a take-over is quick
 # the least ``trust_s`` as a share of ``dead_after_s``, since a renewal takes longer on slow links
 TRUST_SHARE: Final = 0.3
-WORK: Final = "~work/"  # the prefix of all keys in the strong store; the name of the work follows
 QUEUE: Final = "/queue"
 LOOK_S: Final = 0.1  # between two checks of a lease that was not renewed in time
 # the number of failed checks after which the work is cancelled; a node is declared dead later than that
 PATIENCE: Final = 18
 COMPARE_AFTER_S: Final = 2.0  # by then, the node that does the work has stored its interval
 RETRY_S: Final = 0.5  # after the strong store could not be reached
+REFUSED_RETRY_S: Final = 5.0  # after the policy has refused the work: the next policy may allow it again
 PAUSE_S: Final = 1.0  # after work has failed, before its node offers it again; doubled each time
 MAX_PAUSE_S: Final = 60.0
 
@@ -62,6 +63,20 @@ Report = Callable[[str, str, str], object]
 def trust_s_of(dead_after_s: float) -> float:
     """How long the nodes of a mesh rely on a lease after each renewal."""
     return max(TRUST_S, TRUST_SHARE * dead_after_s)
+
+
+class OfferRetry:
+    """The pauses between attempts to offer work. It warns once when a policy begins to refuse the work."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._is_refused = False
+
+    async def pause(self, error: NetworkError) -> None:
+        was_refused, self._is_refused = self._is_refused, isinstance(error, Refused)
+        level = logging.WARNING if self._is_refused and not was_refused else logging.DEBUG
+        logger.log(level, "%s cannot be offered now: %s", self._name, error)
+        await asyncio.sleep(REFUSED_RETRY_S if self._is_refused else RETRY_S)
 
 
 def with_term(work: object) -> Work:
@@ -207,6 +222,7 @@ class Singleton:
 
     async def _compete(self) -> None:
         """Queue for the work and do it, in an endless loop."""
+        retry = OfferRetry(self.name)
         while True:
             term = Lock(self._store, self._queue, self._ttl_s, None, self._own, self._on_queued, self._trust_s)
             failure: BaseException | None = None
@@ -215,9 +231,8 @@ class Singleton:
                 await self._begin(term)
                 failure = await self._hold(term)
             except NetworkError as error:
-                logger.debug("%s could not be offered: %s", self.name, error)
                 self._on_queued(error)
-                await asyncio.sleep(RETRY_S)
+                await retry.pause(error)
             finally:
                 await finished(term.release())
             if failure is None:

@@ -24,6 +24,7 @@ MAX_ADMITTED: Final = 65_536  # pairs of agents, some 10 MB
 MAX_ACTORS: Final = 10_000
 MAX_REFUSALS: Final = 1000  # kinds of refusals that are counted separately
 NOBODY: Final = 0  # the agent id of messages from the node itself
+KEYED: Final = "keyed"  # in the metadata of an agent that sends and answers for keyed agents: their name
 OTHERS: Final = "others"  # refusals beyond ``MAX_REFUSALS``
 SUSPENDED: Final = "the node cannot write its audit log, and the policy of the mesh lets nothing in until it can"
 
@@ -100,6 +101,7 @@ class AccessControl:
         self._publishers: dict[tuple[str, str | None, int], None] = {}  # node, group and agent that may publish
         self._actors: dict[tuple[str, int | None], Actor] = {}
         self._refusals: Counter[tuple[str, str]] = Counter()
+        self.logged_elsewhere: Counter[tuple[str, str]] = Counter()  # those of them that nodes passed on as they left
         # by node, and the agent of another node in whose name it has sent
         self.impostors: Counter[tuple[str, int]] = Counter()
         self._has_audit = True
@@ -108,6 +110,7 @@ class AccessControl:
         """Use this policy from now on. None allows everything."""
         self.policy, self.is_observing = policy, is_observing
         self._refusals.clear()
+        self.logged_elsewhere.clear()
         self.mesh_changed()
         for call in self.on_policy:
             call()
@@ -166,8 +169,8 @@ class AccessControl:
     def _what_is(self, agent_id: int) -> tuple[Act, str]:
         """The act and the target of a message to an agent of this node, in the words of a policy."""
         agent = self._directory.agents_of(self._own).get(agent_id)
-        has_capability = agent is not None and agent.capabilities
-        return (Act.ASK, agent.capabilities[0]) if agent and has_capability else (Act.SEND, f"agent {agent_id}")
+        claimed = _claims_of(agent) if agent is not None else ()
+        return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
 
     def _is_anothers(self, node_id: str, agent_id: int) -> bool:
         return agent_id != NOBODY and self._directory.home_of(agent_id) not in (node_id, None)
@@ -234,10 +237,12 @@ class AccessControl:
     def check(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> None:
         """Raises ``Refused`` if other nodes would refuse this to an agent of this node, so that its user knows at once.
 
-        The refusal is counted here, because no other node gets the request.
+        The refusal is counted here, also if it is only observed, because no other node may get the request.
         """
-        if not self.allows(act, target, agent_id):
-            self._refuse(self._own, act, target)
+        policy = self.policy
+        if policy is None or policy.find(self._actor(policy, self._own, agent_id), act, target) is not None:
+            return
+        if not self._refuse(self._own, act, target):
             raise Refused(explain_refusal(self._own, act, target))
 
     def check_below(self, act: Act, prefix: str) -> None:
@@ -333,7 +338,7 @@ class AccessControl:
         if actor is None:
             agents = self._directory.agents_of(node_id)
             chosen = agents.values() if agent_id is None else filter(None, [agents.get(agent_id)])
-            claimed = dict.fromkeys(name for agent in chosen for name in agent.capabilities)
+            claimed = dict.fromkeys(name for agent in chosen for name in _claims_of(agent))
             if len(self._actors) >= MAX_ACTORS:
                 self._actors.clear()
             actor = self._actors[node_id, agent_id] = policy.actor(node_id, self._roles(node_id), claimed)
@@ -347,21 +352,26 @@ class AccessControl:
 
     def _refuse(self, node_id: str, act: Act, target: str, count: int = 1) -> bool:
         """Count a refusal. Returns True if this node only observes."""
-        key = machine_of(node_id), str(act) if act is Act.ADMINISTER else f"{act} {target}"
+        self.count_refusal(node_id, str(act) if act is Act.ADMINISTER else f"{act} {target}", count)
+        return self.is_observing
+
+    def count_refusal(self, node_id: str, what: str, count: int, *, is_logged: bool = False) -> None:
+        """Count what was refused to a node's machine. With ``is_logged``, another node has audited it already."""
+        key = machine_of(node_id), what
         if key not in self._refusals and len(self._refusals) >= MAX_REFUSALS:
             key = OTHERS, ""
         self._refusals[key] += count
-        return self.is_observing
-
-    def note(self, act: Act, target: str) -> None:
-        """Count an action of this node that a policy would refuse, and that no other node decides about."""
-        policy = self.policy
-        if policy is not None and policy.find(self._actor(policy, self._own, None), act, target) is None:
-            self._refuse(self._own, act, target)
+        if is_logged:
+            self.logged_elsewhere[key] += count
 
     def refusals(self) -> list[Refusal]:
         """All refusals of the policy in force, also those that were only observed, the most frequent first."""
         return [Refusal(node, what, count) for (node, what), count in self._refusals.most_common()]
+
+
+def _claims_of(agent: AgentRecord) -> tuple[str, ...]:
+    """An agent's capabilities. For a policy, the name of keyed agents is a capability of the agent that hosts them."""
+    return (*agent.capabilities, agent.metadata[KEYED]) if KEYED in agent.metadata else agent.capabilities
 
 
 def machine_of(node_id: str) -> str:

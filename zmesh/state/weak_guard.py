@@ -54,11 +54,8 @@ class WeakGuard:
         self._former, self._former_until = frozenset(keepers), self._clock() + HAND_OVER_S
 
     def check(self, act: Act, key: str) -> None:
-        """Raises ``Refused`` if this node may not do this. A policy that is only observed notes it instead."""
-        if self._access.is_observing:
-            self._access.note(act, key)
-        else:
-            self._access.check(act, key)
+        """See ``AccessControl.check``."""
+        self._access.check(act, key)
 
     def check_prefix(self, prefix: str) -> None:
         """Raises ``Refused`` if there is no key with this prefix that this node may read."""

@@ -421,6 +421,13 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
     refusals: Annotated[list[tuple[_NodeName, _Detail, _Number]], Meta(max_length=MAX_REFUSALS)] = []
 
 
+class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
+    """What the policy with this number has refused the sender's machine, from a node that leaves: acts and counts."""
+
+    number: _Number
+    refusals: Annotated[list[tuple[_Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
+
+
 # Checkpoints: the ends of audit logs, which nodes countersign for each other. One has at most 4,096 bytes, usually 700.
 # Like AskPolicy, these notes are only for nodes whose record has ``has_policies``.
 
@@ -571,6 +578,7 @@ NodeNote = (
     | MessageReport
     | AskPolicy
     | PolicyReport
+    | RefusalsLeft
     | AskCountersignature
     | AskCheckpoints
     | CheckpointReport

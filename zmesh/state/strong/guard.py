@@ -13,26 +13,37 @@ from zmesh.core.strong import Command, Compare, Delete, Get, Operation, Put, Ran
 from zmesh.model import RESERVED_KEYS
 from zmesh.security.access import AccessControl, explain_refusal, explain_unsealed
 from zmesh.security.policy import ANYTHING, Act
-from zmesh.wire.strong import GroupAction, ManageGroup, StrongMessage, SubmitCommands, SubmitReads, WatchKeys
+from zmesh.wire.strong import (
+    GroupAction,
+    ManageGroup,
+    RenewLeases,
+    StrongMessage,
+    SubmitCommands,
+    SubmitReads,
+    WatchKeys,
+)
 from zmesh.wire.strong import decode_request as decode
 
-LOCKS: Final = ("~lock/", "~leader/", "~work/")  # followed by the lock's name and a slash
+WORK: Final = "~work/"  # singletons, periodic work and keyed agents
+LOCKS: Final = ("~lock/", "~leader/", WORK)  # followed by the lock's name and a slash
+KEYED_TABLE: Final = ("", "node", "slot")  # below a name in ``WORK``: the table of keyed agents, and its two parts
 WRITER_PREFIX: Final = "~by/"  # followed by the key whose writer it names
 
 Need = tuple[Act, str]
+PLACING: Final = (Act.WRITE, ANYTHING)  # to change where shared state is stored, for nodes that may hold all of it
 
 
 class StrongGuard:
     """Applies the mesh's policy to the strong store. Used on the event loop's thread."""
 
-    def __init__(self, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
-        """``keys_of(lease)`` returns the keys that are deleted when a lease ends."""
-        self._access, self._keys_of = access, keys_of
+    def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
+        """``own`` is this node's name. ``keys_of(lease)`` returns the keys that are deleted when a lease ends."""
+        self._own, self._access, self._keys_of = own, access, keys_of
 
     def check(self, txn: Txn) -> None:
         """Raises ``Refused`` if this node may not carry out the transaction."""
         if self._access.policy is not None:
-            for act, target in needs_of(txn):
+            for act, target in self._to_check(self._own, needs_of(txn)):
                 self._access.check(act, target)
             for put in puts_of(txn):
                 self._access.check_sealed(put.key, put.value)
@@ -43,14 +54,46 @@ class StrongGuard:
             return True
         if self._unsealed(message) is not None:
             return False
-        verdicts = {self._access.may(node_id, *need) for need in self._needs_of_message(message)}
+        needs = self._to_check(node_id, self._needs_of_message(message))
+        verdicts = {self._access.may(node_id, *need) for need in needs}
         return False if False in verdicts else None if None in verdicts else True
+
+    def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
+        """A request without the leases of locks and keyed agents that a new policy forbids the node to hold.
+
+        These leases are not revoked, because their holder may still rely on them. They expire.
+        """
+        if self._access.policy is None:
+            return message
+        return RenewLeases(message.ticket, [lease for lease in message.leases if self._may_keep(node_id, lease)])
+
+    def _may_keep(self, node_id: str, lease: int) -> bool:
+        held = dict.fromkeys(
+            need for key in self._keys_of(lease) if key.startswith(LOCKS) for need in _need(Act.WRITE, key)
+        )
+        if node_id == self._own:
+            return all(self._access.allows(*need) for need in held)
+        return all(self._access.may(node_id, *need) is not False for need in held)
+
+    def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
+        """The needs that the policy decides about.
+
+        A host of keyed agents may read their table, as their callers do. While a policy is only observed, every node
+        helps to place shared state, and must not be reported for that: under the policy it would not try.
+        """
+        for need in dict.fromkeys(needs):
+            act, target = need
+            if need == PLACING:
+                yield from () if self._access.is_observing else ((Act.READ, ANYTHING), need)
+            elif act is not Act.ASK or not self._access.is_granted(node_id, Act.OFFER, target):
+                yield need
 
     def explain(self, node_id: str, message: StrongMessage) -> str:
         """The reason for a refusal: the first grant that is missing."""
         if (put := self._unsealed(message)) is not None:
             return explain_unsealed(put.key)
-        missing = next(need for need in self._needs_of_message(message) if not self._access.is_granted(node_id, *need))
+        needs = self._to_check(node_id, self._needs_of_message(message))
+        missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
         return explain_refusal(node_id, *missing)
 
     def _unsealed(self, message: StrongMessage) -> Put | None:
@@ -117,12 +160,16 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
     """The permission for one key or prefix. A prefix needs all keys below its last dot or slash."""
     for locks in LOCKS:
         if key.startswith(locks):
-            yield Act.LOCK, key.removeprefix(locks).partition("/")[0] or ANYTHING
+            name, _, rest = key.removeprefix(locks).partition("/")
+            if locks == WORK and name and rest.partition("/")[0] in KEYED_TABLE:
+                yield Act.OFFER if act is Act.WRITE else Act.ASK, name
+            else:
+                yield Act.LOCK, name or ANYTHING
             return
     key = key.removeprefix(WRITER_PREFIX)
-    if key.startswith(RESERVED_KEYS):  # the placement of shared state: all nodes that may hold its copies may change it
+    if key.startswith(RESERVED_KEYS):
         if act is Act.WRITE:
-            yield from ((Act.READ, ANYTHING), (Act.WRITE, ANYTHING))
+            yield PLACING
     elif is_prefix:
         yield act, key[: max(key.rfind("."), key.rfind("/")) + 1] + ANYTHING
     else:

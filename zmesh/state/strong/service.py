@@ -35,6 +35,7 @@ from zmesh.wire.strong import (
     MemberDamaged,
     NotLeader,
     Readmit,
+    RenewLeases,
     StrongMessage,
     StrongRefused,
     SubmitCommands,
@@ -112,7 +113,7 @@ class StrongService:
         self._review_at = self._seek_at = 0.0
         self._sought = 0
         self._damaged: dict[str, None] = {}  # members with damaged files, to be removed from the group
-        self._access, self._guard = access, StrongGuard(access, self._keys_of)
+        self._access, self._guard = access, StrongGuard(self._own, access, self._keys_of)
         self._server = StrongServer(clock)
         self._requests = GroupRequests(self._loop, clock, self._send, self.members, self._missing)
         self._watches = WatchClient(self._loop, self._send, self.members, self._guard.check)
@@ -230,6 +231,8 @@ class StrongService:
             if self._file is not None and self._file.damage:
                 self._begin(self._reset(self._file, message.group_id, message.term, node_id))
         elif self.member is not None:
+            if isinstance(message, RenewLeases):
+                message = self._guard.renewable(node_id, message)
             self._server.receive(node_id, message, partial(self._send, node_id))
         elif isinstance(message, ManageGroup) and message.action is GroupAction.FOUND:
             self._asked_to_found(node_id)
