@@ -37,7 +37,8 @@ NOT_NOTED: Final = {
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "tokens", "top", "why"),
 }
-SHOWN: Final = ("node", "file", "to", "letters", "every", "is_strong", "name", "observe")  # arguments without secrets
+SHOWN: Final = ("node", "file", "to", "letters", "name")  # arguments without secrets; all switches are shown too
+SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
 
 
 @contextlib.contextmanager
@@ -67,6 +68,7 @@ def note_command(name: str, choice: ClientChoice, arguments: Mapping[str, object
     if name in NOT_NOTED or not (keystore := _keystore(choice)).exists():
         return
     given = [str(value) for key, value in arguments.items() if key in SHOWN and value not in (None, False, ())]
+    given += [f"--{SWITCH_NAMES.get(key, key).replace('_', '-')}" for key, value in arguments.items() if value is True]
     act = zmesh.security.AuditEntry(
         at_ms=now_ms(),
         event=zmesh.security.AuditEvent.COMMAND,
@@ -101,10 +103,10 @@ class AuditLogDamaged(NetworkError):
 
 
 def verify_on_disk(choice: ClientChoice, offline: bool) -> Iterator[Report] | None:
-    """Check the log alone, if that shows a fault or no other node can be asked. None if the mesh must be joined."""
+    """Check the log alone, if that shows a fault or there is no other node to ask. None if the mesh must be joined."""
     keystore = _keystore(choice)
     verdict = keystore.check_audit()
-    if verdict.problem is None and not offline and keystore.running():
+    if verdict.problem is None and not offline and (keystore.running() or not keystore.is_alone()):
         return None
     return _verdict_reports(verdict)
 

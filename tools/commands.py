@@ -1100,6 +1100,8 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     if not found:
         where = "the strong store" if is_strong else "the weak store; --strong looks in the strong one"
         raise NoSuchKey(f"there is nothing under {key!r} ({where})")
+    if not is_strong and "versioned" in found:
+        await state.siblings(key)  # raises ``Refused`` if it is sealed for other nodes
     for kind, value in found.items():
         data = value if isinstance(value, bytes) else None
         yield Report("value", [_value_text(value)], _value_fields(key, kind, value), data=data)

@@ -227,8 +227,6 @@ class AgentNetwork:
         """
         if not isinstance(data, bytes):
             raise UsageError(f"only bytes can be sealed, not {type(data).__name__}")
-        if isinstance(readers, str):
-            raise UsageError(f"the readers are a list of names, as in ['desk'], not {readers!r:.80}")
         return self._joined.sealer.seal(data, readers, purpose_of_data(purpose))
 
     def unseal(self, sealed: bytes, purpose: str = "") -> Unsealed:

@@ -13,6 +13,7 @@ from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, until
 from tests.integration.processes import child
 from tests.integration.test_revoked import machines
 from tests.security.makers import small_disk
+from tests.tools.programs import run
 from zmesh.coordinator import auditor
 from zmesh.security import AuditEntry, AuditEvent, AuditFiles
 from zmesh.testing import inspect_node
@@ -175,6 +176,9 @@ async def test_other_machines_countersign_and_notice_a_cut_off_end(tmp_path: Pat
 
         (path,) = log_of(home).segments()
         path.write_bytes(b"".join(path.read_bytes().splitlines(keepends=True)[:2]))  # it grows again at once
+        there = ("--bootstrap", mesh["lamp"].info().addresses[0], "--timeout", f"{PATIENCE_S:g}")
+        done = await asyncio.to_thread(run, "zmesh", "audit", "verify", *there, home=home)  # while no node runs there
+        assert (done.returncode, b"lamp has countersigned" in done.stderr) == (1, True), done
         desk = await mesh.start("desk")
         await desk.registry.wait_for_nodes(2)
         verdict = await desk.check_audit_log()

@@ -15,6 +15,7 @@ from zmesh import Capability, ConsistencyLevel, MessageFailed, Refused, UsageErr
 from zmesh.messaging.runtime import unsealed
 from zmesh.security import Keystore
 from zmesh.security.sealing import purpose_of_message
+from zmesh.tools import commands
 
 SECRET = b"the code of the door is 1234"
 
@@ -299,6 +300,61 @@ async def test_the_policy_can_want_what_is_published_sealed(home: Path) -> None:
         await until(lambda: refused == {each.what for each in node_of(a).access.refusals()}, "both are refused")
 
 
+@in_loop
+async def test_a_durable_message_to_a_group_is_sealed_for_each_member_that_is_known(
+    home: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        c = await mesh.node("c")
+        await a.apply_policy(GROUP_POLICY, timeout_s=PATIENCE_S)
+        sender = await a.register_agent(1)
+        heard: list[tuple[int | None, bytes]] = []
+
+        def hear(message: zmesh.AgentMessage) -> None:
+            heard.append((message.to_agent, message.payload))
+
+        for node, agent_id in ((b, 2), (c, 3)):
+            await (await node.register_agent(agent_id, handler=hear)).join_group("alarms.fire")
+        with pytest.raises(Refused, match="sealed=True"):
+            await sender.publish("alarms.fire", SECRET, durable=True)
+        while len({*heard}) < 2:  # until the sender knows both members
+            with suppress(zmesh.UnknownAgent):
+                await (await sender.publish("alarms.fire", b"first", durable=True, sealed=True)).handled(PATIENCE_S)
+        await b.leave_network()
+        await c.leave_network()
+        await until(lambda: not a.registry.agent(2) and not a.registry.agent(3), "both have left")
+        a.registry.forget("c")  # as after ten minutes
+        receipt = await sender.publish("alarms.fire", SECRET, durable=True, sealed=True)
+        assert a.statistics().lost_unknown_agent == 1
+        assert found_on_disk(home) == []
+
+        def fail_once(message: zmesh.AgentMessage) -> None:
+            hear(message)
+            if heard.count((2, SECRET)) == 1:
+                raise ValueError("not now")
+
+        await (await (await mesh.node("b")).register_agent(2, handler=fail_once)).join_group("alarms.fire")
+        await receipt.handled(PATIENCE_S)
+        assert heard[-2:] == [(2, SECRET)] * 2
+        assert "not now" in caplog.text
+        assert SECRET[:10].decode() not in caplog.text
+
+
+@in_loop
+async def test_readers_are_names_and_a_command_shows_no_value_that_is_sealed_for_others(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, _ = await mesh.pair()
+        for readers in (5, "b", [7]):
+            with pytest.raises(UsageError, match="readers are names of nodes"):
+                await a.state.put("code", SECRET, readers=readers)
+            with pytest.raises(UsageError, match="readers are names of nodes"):
+                a.seal(SECRET, readers)
+        await a.state.put("code", SECRET, readers=["b"])
+        with pytest.raises(Refused, match="a has sealed it for b, and not for a"):
+            await anext(commands.get(commands.CommandContext(a, PATIENCE_S, print), "code", False))
+
+
 # -- groups ------------------------------------------------------------------------------------------------------------
 
 
@@ -355,7 +411,7 @@ async def test_what_a_group_cannot_seal_is_said(home: Path) -> None:
         with pytest.raises(UsageError, match="leave key out"):
             await agent.publish("news", SECRET, key="door", sealed=True)
         await worker.join_group("jobs", queue="workers")
-        with pytest.raises(UsageError, match="has queues, and sealed messages cannot go to those yet"):
+        with pytest.raises(UsageError, match="has queues, whose messages cannot be sealed"):
             await agent.publish("jobs", SECRET, sealed=True)
 
 

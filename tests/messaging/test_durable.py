@@ -79,7 +79,7 @@ FORBIDDEN = 99  # a sender that the policy refuses
 
 def together(*messages: PostedMessage) -> list[tuple[list[str], list[bytes], int]]:
     """Of each run its ids, its payloads, and the number before it."""
-    runs = runs_of(Post(ONE, list(messages)), "a", 5000, lambda node, sender, to, group: sender != FORBIDDEN)
+    runs = runs_of(Post(ONE, list(messages)), "a", 5000, lambda node, sender, *_: sender != FORBIDDEN)
     return [(run.ids(), run.payloads or [], before) for run, before in runs]
 
 

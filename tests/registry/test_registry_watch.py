@@ -191,6 +191,21 @@ def test_the_snapshot_is_of_when_the_iteration_begins() -> None:
     asyncio.run(main())
 
 
+def test_the_snapshot_tells_nodes_that_left_from_those_that_died() -> None:
+    async def main() -> None:
+        registry = new_registry()
+        for name, kind in (("b", MemberEventKind.LEFT), ("c", MemberEventKind.DIED)):
+            registry._apply(MemberEvent(kind, make_record(name, 1, "h")), "h", "print")
+        registry.close()
+        events = [(event.node.node_id, event.kind) async for event in registry.watch()]
+        assert [each for each in events if each[1] is not Kind.NODE_JOINED] == [
+            ("b", Kind.NODE_LEFT),
+            ("c", Kind.NODE_DIED),
+        ]
+
+    asyncio.run(main())
+
+
 def test_one_that_is_too_slow_gets_what_it_had_room_for_and_then_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where it reads on and there is room again: what was missed is a gap for ever. Nobody else notices."""
     monkeypatch.setattr("zmesh.registry.registry.WATCHER_QUEUE_EVENTS", 5)

@@ -78,7 +78,7 @@ def test_a_stranger_cannot_seal_in_the_name_of_a_member(members: Members, claim:
 
 def test_mistakes_are_explained(members: Members) -> None:
     sealer = members.sealer("desk")
-    with pytest.raises(UsageError, match="no node of that name is in the mesh now"):
+    with pytest.raises(UsageError, match="no node of that name is known here now"):
         sealer.seal(DATA, ["nobody"], "notes")
     with pytest.raises(UsageError, match="for 1 to 1000 nodes, not for 0"):
         sealer.seal(DATA, [], "notes")

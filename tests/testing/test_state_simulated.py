@@ -345,6 +345,32 @@ def test_strong_keys_outlast_voters_that_leave_one_soon_after_the_other() -> Non
     run(scenario, leave, leave, writer(voters, written))
 
 
+def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() -> None:
+    """The only voter leaves just as the other node fails. Both are needed to elect a leader then."""
+    starts: list[str] = []
+    voters: list[str] = []
+
+    async def first(place: Place) -> None:
+        starts.append(place.name)
+        async with place.network as network:
+            if len(starts) == 1:
+                await network.state.strong("key").put(b"")
+                await asyncio.sleep(5.0)
+            else:
+                await asyncio.sleep(3.0)
+                voters.extend(voter.node_id for voter in (await network.state.strong_status()).voters)
+
+    async def scenario(simulation: Simulation) -> None:
+        await asyncio.sleep(5.0)
+        simulation.pause("n1")
+        await asyncio.sleep(15.0)
+        simulation.restart("n0")
+        await simulation.until(lambda: voters, 20.0, "the status is known")
+
+    run(scenario, first, stay)
+    assert sorted(voters) == ["n0", "n1"]
+
+
 def test_a_machine_that_returns_gets_a_vote_back_from_one_that_has_two(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise losing that one machine later stopped all strong keys. Here n1 and n2 run on one."""
     voters: list[str] = []

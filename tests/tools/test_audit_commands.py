@@ -63,6 +63,13 @@ def test_a_command_leaves_its_user_and_its_outcome(home: Path) -> None:
     assert re.search(r"command  user \w+  state restore gone.sqlite hub  -- failed: no node 'hub' here", found[1])
 
 
+def test_switches_and_roles_are_written_down(home: Path) -> None:
+    run_here("zmesh", "state", "restore", "gone.sqlite", "--strong", home=home)
+    run_here("zmesh", "invite", "--role", "guest", "--address", "tcp://10.0.0.1:7650", home=home)
+    assert "state restore gone.sqlite --strong  -- failed" in lines(home, "search", "restore")[0]
+    assert "for one machine with the role guest" in lines(home, "search", "invitation.made")[0]
+
+
 def test_a_join_string_is_not_written_down(home: Path) -> None:
     done = run_here("zmesh", "invite", "--address", "tcp://10.0.0.1:7650", home=home)
     join = done.stdout.decode().strip()

@@ -291,7 +291,8 @@ class Agent:
         With ``durable``, this machine's disk has a copy for each member, and one for each queue, when this returns.
         Each copy is delivered like a message sent with ``send(..., durable=True)``. Absent members get theirs too, if
         they were in the group when this node last had news of it, and have not left since. ``Receipt.handled`` waits
-        for all of them. Raises ``JournalError`` as well, and ``UnknownAgent`` if the message has no receiver.
+        for all of them. If the message is sealed too, absent members get a copy only while this node still lists
+        theirs. Raises ``JournalError`` as well, and ``UnknownAgent`` if the message has no receiver.
         """
         self._messenger.check_open(self)
         if type(group) is not str:  # None would be the broadcast
@@ -300,8 +301,6 @@ class Agent:
             raise UsageError(
                 "leave key out: a durable message has none, and a sealed one would show it to every node that keeps it"
             )
-        if sealed and durable:
-            raise UsageError("a durable message to a group cannot be sealed yet: seal the payload, with network.seal")
         agent_id, groups = self.agent_id, self._groups
         if not (sealed or durable or self._tracing.is_on):
             return await groups.publish(agent_id, group, payload, key)
@@ -309,7 +308,7 @@ class Agent:
             groups.publish_sealed if sealed else partial(groups.publish, key=key)
         )
         if durable:
-            publish = self._messenger.recipients.publish
+            publish = partial(self._messenger.recipients.publish, is_sealed=sealed)
         if self._tracing.is_on:
             return await self._tracing.send("publish", group, agent_id, payload, publish, agent_id, group, payload)
         return await publish(agent_id, group, payload)

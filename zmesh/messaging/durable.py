@@ -258,11 +258,13 @@ class DurableMessages:
             raise NotJoined("this node has left the mesh: join again, then publish")
         self.outbox.check_room(size)
 
-    def publish(self, from_agent: int, copy: Copy, group: str, payload: bytes) -> Awaitable[Receipt]:
+    def publish(
+        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool
+    ) -> Awaitable[Receipt]:
         """Store one copy of a message to a group. Call this in the same turn of the loop as ``check_room``."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
-        kind, priority = int(MessageType.BROADCAST), int(MessagePriority.NORMAL)
+        kind, priority = MessageType.BROADCAST + SEALED * is_sealed, int(MessagePriority.NORMAL)
         return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.to, group)
 
     def work_of(self, agent_id: int) -> int:

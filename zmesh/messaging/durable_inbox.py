@@ -73,7 +73,7 @@ ASK_S: Final = 0.5  # between two questions to a sender about what is still to b
 MOST_OUTCOMES: Final = 10_000  # messages that were moved or replayed, and whose outcome is remembered
 SUSPENSION_S: Final = 10.0  # then they are handled without an answer: the sender may be gone for good
 
-MaySend = Callable[[str, int, int, str], bool | None]  # the sender's node, the sender, the receiver, and the group
+MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``MeshView.may_reach``
 
 
 def size_of(post: Post) -> int:
@@ -110,7 +110,7 @@ def runs_of(post: Post, node_id: str, wall_ms: int, may_send: MaySend) -> Iterat
                 message.from_agent == sender
                 or (
                     run.message_type < SEALED
-                    and (may_send(node_id, message.from_agent, message.to_agent, message.group) is False) == is_refused
+                    and (may_send(node_id, message.from_agent, run.to_agent, run.group, False) is False) == is_refused
                 )
             )
         ):
@@ -121,7 +121,8 @@ def runs_of(post: Post, node_id: str, wall_ms: int, may_send: MaySend) -> Iterat
             if run is not None:
                 yield from _with_ids(run, ids, before)
             before, ttl_ms, room, ids = after, message.ttl_ms, RUN_BYTES, []
-            is_refused = may_send(node_id, message.from_agent, message.to_agent, message.group) is False
+            is_sealed = message.message_type >= SEALED
+            is_refused = may_send(node_id, message.from_agent, message.to_agent, message.group, is_sealed) is False
             run = StoredRun(
                 message.to_agent,
                 message.priority,
@@ -425,8 +426,9 @@ class DurableInbox:
         """The first messages of a run for which the policy decides the same, and that decision."""
         stored = self._runs[run.row]
         senders = stored.senders[run.first - stored.first : 1 + run.last - stored.first]
+        is_sealed = stored.message_type >= SEALED
         may_send = {
-            sender: self._mesh.may_reach(stored.second_text, sender, stored.to_agent, stored.group)
+            sender: self._mesh.may_reach(stored.second_text, sender, stored.to_agent, stored.group, is_sealed)
             for sender in dict.fromkeys(senders)
         }
         first = may_send[senders[0]]

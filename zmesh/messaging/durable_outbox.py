@@ -114,7 +114,7 @@ class MeshView(Protocol):
     def shares_work(self, node_id: str) -> bool:
         """Whether the node supports messages that their sender keeps too. Earlier versions do not."""
 
-    def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str) -> bool | None:
+    def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
         """Whether the policy lets that agent send to ``to_agent``, or publish to ``group``. None: not known now."""
 
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
 from typing import Final, Protocol
@@ -141,6 +141,20 @@ class GroupMember(Protocol):
     queues: dict[str, str]  # the queue that it is in, by group
 
 
+def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> None:
+    """Raises ``UsageError`` if a message to a group cannot be sealed. ``older`` are members of earlier versions."""
+    if has_queues:
+        raise UsageError(
+            f"group {group!r} has queues, whose messages cannot be sealed, since they may move to any member: "
+            "use agent.send(Capability(...), sealed=True)"
+        )
+    if older:
+        raise UsageError(
+            f"node {older[0]} is in group {group!r}, and runs an earlier version of zmesh, which cannot open "
+            "sealed messages"
+        )
+
+
 class Groups:
     """Groups and broadcasts of one node: what its agents publish, and what they have joined."""
 
@@ -232,7 +246,6 @@ class Groups:
 
     async def readers(self, from_agent: int, group: str) -> list[str]:
         """The nodes with agents in a group, this one first. Raises ``Refused`` if the sender may not publish there."""
-        self._runtime.access.check_publish_openly(group)
         return (await self._topic_to_read(from_agent, group)).readers()
 
     async def publish_to_earlier(self, from_agent: int, group: str, payload: bytes, message_id: str) -> None:
@@ -255,17 +268,11 @@ class Groups:
         """Send a message that only the nodes with agents in the group now can read."""
         if self._runtime.sealer is None:
             raise UsageError("this node has no keys to seal with")
-        if self._queues.are_there(group):
-            raise UsageError(f"group {group!r} has queues, and sealed messages cannot go to those yet: send it plainly")
         topic = await self._topic_to_read(from_agent, group)
         await topic.wait_for_room(len(payload))
         readers = topic.readers()
-        for name in readers:
-            if name in self._peers and not self._peers[name][0].has_policies:
-                raise UsageError(
-                    f"node {name} is in group {group!r}, and runs an earlier version of zmesh, which cannot open "
-                    "sealed messages"
-                )
+        older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
+        check_sealable(group, has_queues=self._queues.are_there(group), older=older)
         purpose = purpose_of_publication(from_agent, group)
         data = self._runtime.sealer.seal(checked_payload(payload, ATTACHMENT_BYTES), readers, purpose)
         return Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers()))

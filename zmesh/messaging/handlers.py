@@ -74,6 +74,11 @@ def is_streamed(result: object) -> bool:
     return hasattr(result, "__aiter__") and hasattr(result, "__anext__")
 
 
+def for_log(message: AgentMessage) -> str:
+    """A message without its payload, which may have been sealed or stored encrypted."""
+    return f"message {message.message_id} from agent {message.from_agent} on {message.sender_node}"
+
+
 def describe_error(error: BaseException) -> tuple[str, str]:
     """The type and text of a handler's exception, as the requester gets them. Asking for the text may raise, too."""
     error_type = type(error).__name__
@@ -415,7 +420,7 @@ class ReadMessages:
             self._reply(message, b"")
             return
         outbox, message._answers_to = message._answers_to, None
-        logger.error("the task that had read %r has failed", message, exc_info=error)
+        logger.error("the task that had read %s has failed", for_log(message), exc_info=error)
         self._fail(outbox, message, *describe_error(error))
 
     def take_all(self) -> list[ReceivedMessage]:

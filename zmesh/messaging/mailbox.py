@@ -32,6 +32,7 @@ from zmesh.messaging.handlers import (
     UnansweredRequests,
     check_no_answer,
     describe_error,
+    for_log,
     is_coroutine_function,
     is_resumable,
     is_streamed,
@@ -307,7 +308,10 @@ class Mailbox:
             self._failures.failed(batch, message, error)
         else:
             logger.error(
-                "agent %d: the handler of %r raised after it was cancelled", self.agent_id, message, exc_info=error
+                "agent %d: the handler of %s raised after it was cancelled",
+                self.agent_id,
+                for_log(message),
+                exc_info=error,
             )
             self._failures.cancelled(batch, message, work)
 
@@ -797,9 +801,9 @@ class FailureReporter:
         if isinstance(error, PeerLost) and batch.answers_to is not None and batch.answers_to.closed is not None:
             logger.info("agent %d: the requester of a stream is gone: %s", self._agent_id, error)
         elif isinstance(error, HandledElsewhere):
-            logger.warning("agent %d: the handler of %r has failed: %s", self._agent_id, message, error)
+            logger.warning("agent %d: the handler of %s has failed: %s", self._agent_id, for_log(message), error)
         else:
-            logger.error("agent %d: the handler of %r raised", self._agent_id, message, exc_info=error)
+            logger.error("agent %d: the handler of %s raised", self._agent_id, for_log(message), exc_info=error)
         if batch.answers_to is not None:
             self._answers.failure(batch.answers_to, message, *describe_error(error))
         elif not batch.is_durable:

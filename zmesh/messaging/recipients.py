@@ -11,22 +11,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from itertools import starmap
 from typing import Final, Protocol
 
 from zmesh.core.broadcast import matches
+from zmesh.core.life import LossCause
 from zmesh.core.shared_work import Reachability
-from zmesh.errors import NetworkError, Refused, UnknownAgent
+from zmesh.errors import NetworkError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.arguments import checked_payload
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable import Copy, DurableMessages
 from zmesh.messaging.durable_outbox import AnyOf, GroupQueue, text_of
-from zmesh.messaging.groups import GROUP_TIMEOUT_S, Groups
+from zmesh.messaging.groups import GROUP_TIMEOUT_S, Groups, check_sealable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import Router
 from zmesh.model import MessageState
 from zmesh.registry.registry import Registry
 from zmesh.security.policy import Act
+from zmesh.security.sealing import purpose_of_message
 from zmesh.storage.messages import Membership
 from zmesh.wire.data import MAX_TOLD, AskMembers, MembersNote, ReportedMember
 from zmesh.wire.limits import ATTACHMENT_BYTES
@@ -103,13 +107,13 @@ class Recipients:
             return self._router.choose(wanted, from_agent).agent_id
         return None
 
-    def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str) -> bool | None:
+    def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
         access = self._runtime.access
         if not group:
             return access.may_send(node_id, from_agent, to_agent)
         if access.policy is not None and not self._is_member(to_agent, group):
             return None  # else a publisher could send to any agent. This one may join soon
-        if not access.may_publish_openly(node_id, group):
+        if not is_sealed and not access.may_publish_openly(node_id, group):
             return False
         return access.may_publish(node_id, group, from_agent)
 
@@ -120,29 +124,50 @@ class Recipients:
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 
-    async def publish(self, from_agent: int, group: str, payload: bytes) -> Receipt:
+    async def publish(self, from_agent: int, group: str, payload: bytes, *, is_sealed: bool = False) -> Receipt:
         """Store a copy for each member of a group, and one for each of its queues.
 
-        Raises ``JournalError``, ``UnknownAgent``.
+        Raises ``JournalError``, ``UnknownAgent``, ``UsageError``.
         """
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit of a durable message")
+        if not is_sealed:
+            self._runtime.access.check_publish_openly(group)
         nodes = await self._groups.readers(from_agent, group)
         await self._load()
         await self._wait_for_members(dict.fromkeys((*nodes, *self._note_queues(group))))
-        copies = list(self._copies(from_agent, group))
+        copies = dict.fromkeys(self._copies(from_agent, group), data)
         older = [node_id for node_id in nodes if not self._knows_members(node_id)]
+        if is_sealed:
+            listed = list(filter(self._registry.incarnation_of, older))
+            check_sealable(group, has_queues=any(one.to for one in copies), older=listed)
+            copies, older = dict(self._sealed(from_agent, group, copies, data)), []
         if not (copies or older):
             raise UnknownAgent(
                 f"nobody else is in group {group!r} and may hear it, or was when this node last published durably to "
                 "it: let a member join first"
             )
-        self._durable.check_room(len(copies) * len(data))  # all of them are stored, or none
-        publish = self._durable.publish
-        receipts = await asyncio.gather(*(publish(from_agent, one, group, data) for one in copies))
+        self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
+        publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed)
+        receipts = await asyncio.gather(*starmap(publish, copies.items()))
         receipt = Receipt(GroupDelivery(receipts), 0, receipts[0].message_id if receipts else f"{group}:earlier")
         if older:
             await self._groups.publish_to_earlier(from_agent, group, data, receipt.message_id)
         return receipt
+
+    def _sealed(self, from_agent: int, group: str, copies: Iterable[Copy], data: bytes) -> Iterator[tuple[Copy, bytes]]:
+        """Each copy, sealed for its member's node. If that node's key is no longer known, the copy counts as lost."""
+        if (sealer := self._runtime.sealer) is None:
+            raise UsageError("this node has no keys to seal with")
+        for copy in copies:
+            to_agent = copy.to_agent
+            node_id = self.home_of(to_agent) or self._registry._last_home_of(to_agent)
+            if node_id is None:
+                detail = f"nothing can be sealed for this member of group {group!r}: its node is no longer known"
+                lose = self._runtime.losses.note_durable
+                lose(LossCause.UNKNOWN_AGENT, group, from_agent=from_agent, to_agent=to_agent, detail=detail)
+            else:
+                sealed = sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
+                yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit of a durable message")
 
     def _knows_members(self, node_id: str) -> bool:
         return node_id == self._runtime.node_id or self._registry._is_current(node_id)

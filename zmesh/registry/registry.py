@@ -472,8 +472,8 @@ class Registry:
         """Yield a snapshot, and then every change of ``nodes()`` and ``agents()`` once, in order and without gaps.
 
         The snapshot is made when the iteration begins. It has a NODE_JOINED for each node, an AGENT_ADDED for each
-        agent, and NODE_SUSPECTED or NODE_DIED where that applies. ``RegistryView`` makes lists of the events.
-        ``last_heartbeat`` alone has no events of its own.
+        agent, and NODE_SUSPECTED, NODE_DIED or NODE_LEFT where that applies. ``RegistryView`` makes lists of the
+        events. ``last_heartbeat`` alone has no events of its own.
 
         A change of a node has one event, and not one for each of its agents. A node that dies keeps its agents, as
         DISCONNECTED, for ``resume_window_s``, because it may only be suspended. Then AGENT_REMOVED follows. A node that
@@ -494,7 +494,8 @@ class Registry:
             if node.status is NodeStatus.INACTIVE:
                 events.append(self._event(node, RegistryEventKind.NODE_SUSPECTED))
             elif node.status is NodeStatus.DISCONNECTED:
-                events.append(self._event(node, RegistryEventKind.NODE_DIED))
+                kind = RegistryEventKind.NODE_LEFT if node.has_left else RegistryEventKind.NODE_DIED
+                events.append(self._event(node, kind))
         return events
 
     async def wait_for_agent(self, agent_id: int, timeout_s: float = 10.0) -> AgentNode:

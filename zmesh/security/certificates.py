@@ -732,7 +732,8 @@ class _Issued(Struct, frozen=True):
             if invitation_id not in self.used_by:
                 until = show_time(invitation.expires_ms)
                 machines = f"{invitation.further + 1} machines" if invitation.further else "one machine"
-                detail = f"for {machines}, until {until}"
+                roles = f" with the role {' and '.join(invitation.roles)}" if invitation.roles else ""
+                detail = f"for {machines}{roles}, until {until}"
                 freed = ", ".join(sorted(self.names - records.certified().keys()))
                 detail += f"; other keys may have the name {freed}" if freed else ""
                 yield _act(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)

@@ -11,7 +11,7 @@ agent as one to another, or the value of one key as that of another.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection
 from typing import Annotated, Final
 
 import msgspec
@@ -84,7 +84,7 @@ class Sealer:
         self._certificate_of = certificate_of
         self._now_ms = now_ms
 
-    def seal(self, data: bytes, readers: Sequence[str], purpose: str) -> bytes:
+    def seal(self, data: bytes, readers: object, purpose: str) -> bytes:
         """Encrypt data for these nodes. This one can read it later only if it is one of them.
 
         Raises ``UsageError`` for a node that is no member now, since its key is not known.
@@ -92,6 +92,8 @@ class Sealer:
         identity = self._identity()
         if not identity.signing_seed:
             raise UsageError("a simulated node has no keys to seal with")
+        if isinstance(readers, str) or not isinstance(readers, Collection) or set(map(type, readers)) - {str}:
+            raise UsageError(f"readers are names of nodes, as in readers=['desk'], not {readers!r:.80}")
         if not 1 <= len(readers) <= MAX_READERS:
             raise UsageError(f"data is sealed for 1 to {MAX_READERS} nodes, not for {len(readers)}")
         key = os.urandom(SecretBox.KEY_SIZE)
@@ -110,7 +112,10 @@ class Sealer:
     def _public_key(self, node_id: str) -> PublicKey:
         certificate = self._certificate_of(node_id)
         if certificate is None:
-            raise UsageError(f"nothing can be sealed for {node_id!r}: no node of that name is in the mesh now")
+            raise UsageError(
+                f"nothing can be sealed for {node_id!r}: no node of that name is known here now. If this node has just "
+                "joined, await network.wait_for_news() first"
+            )
         try:
             verified = self._verifier.verify(certificate, self._now_ms())
         except CertificateRefused as refusal:

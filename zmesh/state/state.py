@@ -166,8 +166,6 @@ class State:
         )
 
     def _sealed(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:
-        if isinstance(readers, str) or not all(isinstance(name, str) for name in readers):
-            raise UsageError(f"readers are names of nodes, as in readers=['desk'], not {readers!r:.80}")
         if self._sealer is None:
             raise UsageError("this node has no keys to seal with")
         return self._sealer.seal(data, readers, purpose_of_value(key))

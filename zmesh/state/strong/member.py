@@ -554,7 +554,8 @@ class StrongServer:
         status, store = member.status(), member.store
         peers = {peer.name: peer for peer in status.peers}
         configuration = status.configuration
-        voters = configuration.outgoing or configuration.voters  # the old voters, until the new ones are in force
+        # A leader names the old voters until the new ones are in force. An election needs both.
+        voters = (configuration.outgoing or configuration.voters) if status.leader else configuration.electorate
         members = [
             MemberDescription(
                 name=name,
