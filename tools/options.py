@@ -17,6 +17,7 @@ from zmesh.config import (
     ALL_SETTINGS,
     PLAIN_SETTINGS,
     NetworkConfig,
+    PresetName,
     Setting,
     ValueKind,
     chosen_elsewhere,
@@ -47,13 +48,14 @@ class MeshChoice:
     unix_sockets: bool = True
     tls: bool = True
     strong: str | None = field(default=None, repr=False)  # it may have a password
+    preset: PresetName = "lan"
     json: bool = False
     log_level: str = "error"
 
     def network_config(self) -> NetworkConfig:
         """The configuration for joining. Raises ``ConfigurationError``."""
         # The variables have already been read. ``NetworkConfig`` must not apply those for a node to a client.
-        names = ("mesh", "home", "bootstrap", "discover", "mdns", "unix_sockets", "tls", "strong")
+        names = ("mesh", "home", "bootstrap", "discover", "mdns", "unix_sockets", "tls", "strong", "preset")
         own = {name: getattr(self, name) for name in names}
         return NetworkConfig(**PLAIN_SETTINGS | own)
 

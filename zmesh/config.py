@@ -79,7 +79,7 @@ class NetworkConfig:
     tls: bool = _unless_set(True)  # use TLS with nodes of other machines that do the same; otherwise ZeroMQ
     zone: str = _unless_set("")  # the node's location, in your own words: nodes with the same zone are near each other
     client: bool = False  # a short-lived node: it stores nothing for others, and they do not rely on it
-    preset: PresetName = "lan"  # "local", "lan" or "wan": how patient the node is; see ``Timings``
+    preset: PresetName = _unless_set("lan")  # "local", "lan" or "wan": how patient the node is; see ``Timings``
     timings: Timings | None = None  # replaces the timings of the preset
     window_bytes: int = 4 * MIB  # how much each peer may send before this node has handled earlier messages
     max_message_bytes: int = 64 * MIB  # use the same on all nodes: a larger message ends the session with its sender
@@ -788,6 +788,11 @@ COMMON_SETTINGS = (
         metavar="etcd://HOST:PORT,...",
         parse=_kept_if(parse_etcd_address),
     ),
+    Setting(
+        "preset",
+        "how soon a silent node counts as dead, the same on all nodes: wan for slow links (default: lan)",
+        choices=tuple(PRESETS),
+    ),
     Setting("json", "print one JSON object a line", ValueKind.SWITCH),
     Setting("log_level", "how much to log on standard error (default: error)", choices=LOG_LEVELS),
     _FILE,
@@ -875,7 +880,6 @@ ALL_SETTINGS = _NODE_ONLY + COMMON_SETTINGS + _CLIENT_ONLY
 
 _PROGRAM_ONLY = (  # settings that only ``NetworkConfig`` has
     Setting("client", kind=ValueKind.SWITCH),
-    Setting("preset", choices=tuple(PRESETS)),
     Setting("window_bytes", kind=ValueKind.SIZE),
     Setting("max_message_bytes", kind=ValueKind.SIZE),
     Setting("request_timeout_s", kind=ValueKind.SECONDS),

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import zmesh
 from zmesh import ConfigurationError
 from zmesh.config import CLIENT_SETTINGS, LISTEN, NODE_SETTINGS, Setting, ValueKind, read_settings_file
 from zmesh.tools.options import ClientChoice, NodeChoice, Parser, add_flags, choose
@@ -36,6 +37,7 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "bootstrap": ("tcp://a:1", '["tcp://a:1"]', ("tcp://a:1",)),
     "advertise": ("example.org", '["example.org"]', ("example.org",)),
     "agent": ("mod:obj", '["mod:obj"]', ("mod:obj",)),
+    "preset": ("wan", '"wan"', "wan"),
     "log_level": ("debug", '"debug"', "debug"),
     "durable_limit_bytes": ("1000000", "1000000", 1_000_000),
     "durable_inbox_limit_bytes": ("1000000", "1000000", 1_000_000),
@@ -115,6 +117,12 @@ def test_the_config_is_what_the_user_chose(tmp_path: Path) -> None:
     config = node_choice(argv).network_config()
     assert (config.node_id, config.mesh, config.home) == ("desk", "lab", tmp_path)
     assert (config.listen, config.mdns, config.client) == ("tcp://127.0.0.1:7100", False, False)
+
+
+def test_the_preset_reaches_nodes_and_programs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZMESH_PRESET", "wan")
+    assert node_choice(["--preset", "local"]).network_config().preset == "local"
+    assert zmesh.NetworkConfig().preset == "wan"
 
 
 def test_the_settings_of_durable_messages_reach_the_config() -> None:
