@@ -79,7 +79,7 @@ class NetworkConfig:
     tls: bool = _unless_set(True)  # use TLS with nodes of other machines that do the same; otherwise ZeroMQ
     zone: str = _unless_set("")  # the node's location, in your own words: nodes with the same zone are near each other
     client: bool = False  # a short-lived node: it stores nothing for others, and they do not rely on it
-    preset: PresetName = _unless_set("lan")  # "local", "lan" or "wan": how patient the node is; see ``Timings``
+    preset: PresetName = field(default=_unless_set("lan"))  # "local", "lan" or "wan": see ``Timings``
     timings: Timings | None = None  # replaces the timings of the preset
     window_bytes: int = 4 * MIB  # how much each peer may send before this node has handled earlier messages
     max_message_bytes: int = 64 * MIB  # use the same on all nodes: a larger message ends the session with its sender
