@@ -265,3 +265,21 @@ async def test_an_assistant_without_a_token_is_told_so_and_finds_no_login_page(t
                 "POST" if status == 401 else "GET", path, headers={"Authorization": ""}
             ) as answer:
                 assert answer.status == status
+
+
+@in_loop
+async def test_only_a_request_that_was_read_can_be_answered(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (network, client), assistant(client, new_token(network, "bob")) as bob:
+        await use(bob, "keys")
+        speaker = await network.register_agent(7)
+        await speaker.send(zmesh.Capability("bob"), b"hello")
+        (first,) = await use(bob, "read", wait_s=PATIENCE_S)
+        await use(bob, "read")
+        asking = asyncio.create_task(speaker.request(zmesh.Capability("bob"), b"delete all?", timeout_s=PATIENCE_S))
+        while "unread_messages" not in (await bob.call_tool("keys", {})).content[0].text:
+            pass
+        guessed = await bob.call_tool("answer", {"message": first["message"] + 1, "text": "yes"})
+        assert (guessed.is_error, "you have not read message" in guessed.content[0].text) == (True, True)
+        (second,) = await use(bob, "read")
+        await use(bob, "answer", message=second["message"], text="no")
+        assert (await asking).payload == b"no"

@@ -188,6 +188,26 @@ def test_a_message_survives_the_death_of_whoever_was_reading_it(machines: tuple[
             assert heard == ["first", "second"]
 
 
+def test_an_answer_from_before_a_restart_does_not_reach_a_new_request(machines: tuple[Path, Path]) -> None:
+    def ask_itself(kim: Assistant, text: str) -> tuple[int, int]:
+        """The id of the open call, and the number of its message."""
+        kim.use("keys")
+        question = kim.begin("tools/call", name="ask", arguments={"to": "kim", "text": text})
+        (message,) = kim.use("read", wait_s=PATIENCE_S)
+        return question, message["message"]
+
+    with Assistant(machines[0], "kim") as kim:
+        _, before = ask_itself(kim, "may I delete tmp?")
+        kim.kill()
+    with Assistant(machines[0], "kim") as kim:
+        question, after = ask_itself(kim, "may I delete prod?")
+        assert before < after < 2**53  # 'seen' compares them, and JavaScript must hold them
+        stale = kim.hear(kim.begin("tools/call", name="answer", arguments={"message": before, "text": "yes"}))["result"]
+        assert (stale["isError"], "from before a restart" in stale["content"][0]["text"]) == (True, True)
+        kim.begin("tools/call", name="answer", arguments={"message": after, "text": "no"})
+        assert json.loads(kim.hear(question)["result"]["content"][0]["text"]) == {"result": "no"}
+
+
 def test_a_request_that_is_given_up_is_not_answered_and_others_are(machines: tuple[Path, Path]) -> None:
     with Assistant(machines[0], "gus") as gus:
         waiting = gus.begin("tools/call", name="read", arguments={"wait_s": 600})

@@ -20,7 +20,7 @@ import msgspec
 
 from zmesh.errors import MessageFailed, UnknownAgent, UsageError
 from zmesh.gateway.mcp import Progress
-from zmesh.model import AgentMessage, Capability, MessageType, NodeStatus, destination
+from zmesh.model import AgentMessage, Capability, MessageType, NodeStatus, destination, now_ms
 
 if TYPE_CHECKING:  # the tools are described before the library is loaded
     from zmesh import Agent, AgentNetwork
@@ -74,11 +74,14 @@ class Inbox:
 
     A message is handled when the assistant asks for the next ones, and a request when it is answered. An unhandled
     durable message is delivered again at the next start.
+
+    A conversation can outlive this process, and the assistant then still knows the numbers of earlier messages. So
+    numbers count up from the time of the start in microseconds, which JavaScript's numbers still hold exactly.
     """
 
     def __init__(self) -> None:
         self._letters: dict[int, Letter] = {}
-        self._next = 1
+        self._first = self._next = now_ms() * 1000
         self._news = asyncio.Event()
         self._read_last: list[Letter] = []
 
@@ -123,10 +126,17 @@ class Inbox:
             letter.is_read = False
 
     def answer(self, number: int, text: str) -> None:
-        """Answer a request. Raises ``UsageError`` if no requester waits for the answer."""
+        """Answer a request. Raises ``UsageError`` unless the assistant has read it, and its requester still waits."""
+        if not self._first <= number < self._next:
+            raise UsageError(
+                f"there is no message {number}: the number is wrong, or from before a restart, which ends all "
+                "requests. Call 'read' for those that wait now"
+            )
         letter = self._letters.get(number)
         if letter is None or not letter.wants_answer or letter.outcome.done():
             raise UsageError(f"message {number} does not wait for an answer: it was answered, or its time is over")
+        if not letter.is_read:
+            raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
         letter.end(text.encode())
 
     @property
