@@ -300,6 +300,48 @@ async def test_the_first_page_of_the_manual_works(tmp_path: Path) -> None:
 
 
 @in_loop
+async def test_an_unknown_option_is_refused_with_those_that_the_manual_lists(tmp_path: Path) -> None:
+    program = """
+        import { connect } from PATH;
+        const mesh = await connect(WHERE);
+        const wrong = { strong: true };
+        const calls = {
+            connect: () => connect({ ...WHERE, ...wrong }).then((other) => other.close()),
+            stream: () => mesh.stream("7", "", wrong).next(),
+            presence: () => mesh.presence(() => {}, wrong),
+            add: () => mesh.add("k", 1, wrong),
+            number: () => mesh.request("7", "", 5000),
+        };
+        for (const name of ["request", "send", "publish", "put"]) calls[name] = () => mesh[name]("7", "", wrong);
+        for (const name of ["join", "watch"]) calls[name] = () => mesh[name]("k", () => {}, wrong);
+        for (const name of ["get", "delete", "keys"]) calls[name] = () => mesh[name]("k", wrong);
+        const told = {};
+        for (const [name, call] of Object.entries(calls)) {
+            told[name] = await (async () => call())().then(() => "done", (error) => `${error.name}: ${error.message}`);
+        }
+        console.log(JSON.stringify(told));
+        mesh.close();
+    """
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        await network.register_agent(7, handler=lambda _: b"")
+        async with serving(network, ServerSettings()) as url:
+            where = json.dumps({"url": url, "token": new_token(network)})
+            told = await node(program.replace("PATH", json.dumps(str(LIBRARY))).replace("WHERE", where))
+        assert await network.state.keys() == []
+    assert told.pop("number").startswith("UsageError: the options of request are an object, not a number")
+    table = MANUAL.read_text("utf-8").replace("`", "").partition("| call | options |")[2].partition("\n\n")[0]
+    listed = {
+        call: known
+        for calls, known in re.findall(r"^\| (.*) \| (.*) \|$", table, re.MULTILINE)
+        for call in calls.split(", ")
+    }
+    assert told == {
+        call: f"UsageError: {call} has no option 'strong'; it takes {listed.get(call, 'none')}" for call in told
+    }
+
+
+@in_loop
 async def test_the_types_name_what_there_is() -> None:
     types = LIBRARY.with_name("zmesh.d.ts").read_text("utf-8")
     typed = {

@@ -39,6 +39,35 @@ export class MeshError extends Error {
   }
 }
 
+const ROUTE_OPTIONS = ["choice", "key", "priority"];
+const OPTIONS = {
+  connect: ["url", "token", "capabilities", "metadata", "handler", "bufferBytes"],
+  request: ["timeoutMs", "idleTimeoutMs", "idempotent", "onProgress", "signal", ...ROUTE_OPTIONS],
+  stream: ["timeoutMs", "idleTimeoutMs", "idempotent", "resume", "signal", ...ROUTE_OPTIONS],
+  send: ["durable", "ttlMs", ...ROUTE_OPTIONS],
+  publish: ["key", "durable"],
+  join: ["last", "lastValues", "queue"],
+  presence: [],
+  get: ["consistency"],
+  put: ["consistency", "ttlMs", "seen"],
+  add: [],
+  delete: ["consistency"],
+  keys: [],
+  watch: ["consistency"],
+};
+
+/** The options of a call. Throws for an unknown one: if it were ignored, the call would do less than was asked. */
+function checked(call, options = {}) {
+  const known = `it takes ${OPTIONS[call].join(", ") || "none"}`;
+  if (typeof options !== "object" || options === null) {
+    const given = options === null ? "null" : `a ${typeof options}`; // not its value, which may be a token
+    throw new MeshError("UsageError", `the options of ${call} are an object, not ${given}; ${known}`);
+  }
+  const unknown = Object.keys(options).find((name) => !OPTIONS[call].includes(name));
+  if (unknown !== undefined) throw new MeshError("UsageError", `${call} has no option '${unknown}'; ${known}`);
+  return options;
+}
+
 // -- payloads ---------------------------------------------------------------------------------------------------------
 
 function toBase64(bytes) {
@@ -622,14 +651,14 @@ export class Mesh extends EventTarget {
   // -- messages --
 
   async request(to, content, options = {}) {
-    const { idempotent, onProgress, signal, timeoutMs } = options;
+    const { idempotent, onProgress, signal, timeoutMs } = checked("request", options);
     const op = { op: "request", to, ...contentOf(content), ...routeOf(options), idempotent, progress: onProgress && true };
     const onOp = ({ fraction, text }) => onProgress?.(fraction ?? null, text ?? "");
     return new Answer(await this.#session.call(op, { again: idempotent, signal, timeoutMs, onOp }).ended);
   }
 
   async *stream(to, content, options = {}) {
-    const { idempotent, resume, signal, timeoutMs } = options;
+    const { idempotent, resume, signal, timeoutMs } = checked("stream", options);
     const op = { op: "stream", to, ...contentOf(content), ...routeOf(options), idempotent, resume, ahead: STREAM_AHEAD };
     const items = [];
     let wake = () => {};
@@ -673,7 +702,7 @@ export class Mesh extends EventTarget {
   }
 
   async send(to, content, options = {}) {
-    const { durable, ttlMs } = options;
+    const { durable, ttlMs } = checked("send", options);
     const op = { op: "send", to, ...contentOf(content), ...routeOf(options), durable, ttl_ms: ttlMs };
     const done = await this.#session.call(op).ended;
     return { messageId: done.message_id };
@@ -681,12 +710,14 @@ export class Mesh extends EventTarget {
 
   // -- groups --
 
-  async publish(group, content, { key, durable } = {}) {
+  async publish(group, content, options) {
+    const { key, durable } = checked("publish", options);
     const done = await this.#session.call({ op: "publish", group, ...contentOf(content), key, durable }).ended;
     return { messageId: done.message_id };
   }
 
   async join(group, listener, options = {}) {
+    checked("join", options);
     const listeners = this.#joined.get(group) ?? new Map();
     const isFirst = listeners.size === 0;
     const membership = {};
@@ -728,7 +759,8 @@ export class Mesh extends EventTarget {
 
   // -- who is there --
 
-  presence(listener) {
+  presence(listener, options) {
+    checked("presence", options);
     const presence = new Presence();
     const tell = () => {
       if (!presence.changes.length) return;
@@ -749,29 +781,35 @@ export class Mesh extends EventTarget {
 
   // -- shared values --
 
-  async get(key, { consistency } = {}) {
+  async get(key, options) {
+    const { consistency } = checked("get", options);
     return new Value(await this.#session.call({ op: "get", key, consistency }, { again: true }).ended);
   }
 
-  async put(key, content, { consistency, ttlMs, seen } = {}) {
+  async put(key, content, options) {
+    const { consistency, ttlMs, seen } = checked("put", options);
     const op = { op: "put", key, ...contentOf(content), consistency, ttl_s: seconds(ttlMs), seen: seen && (seen.seen ?? {}) };
     return new Value({ ...op, seen: (await this.#session.call(op).ended).seen });
   }
 
   /** Add to a counter that all agents share. Returns its value. */
-  async add(key, amount = 1) {
+  async add(key, amount = 1, options) {
+    checked("add", options);
     return (await this.#session.call({ op: "add", key, amount }).ended).other.counter;
   }
 
-  async delete(key, { consistency } = {}) {
+  async delete(key, options) {
+    const { consistency } = checked("delete", options);
     await this.#session.call({ op: "delete", key, consistency }).ended;
   }
 
-  async keys(prefix = "") {
+  async keys(prefix = "", options) {
+    checked("keys", options);
     return (await this.#session.call({ op: "keys", prefix }, { again: true }).ended).keys;
   }
 
-  watch(prefix, listener, { consistency } = {}) {
+  watch(prefix, listener, options) {
+    const { consistency } = checked("watch", options);
     return this.#follow({ op: "watch", prefix, consistency }, (op) => this.#run(listener, new Value(op)));
   }
 
@@ -911,6 +949,7 @@ function routeOf({ timeoutMs, idleTimeoutMs, priority, choice, key }) {
 
 /** Connect to a gateway: to the one that this file came from, unless a `url` is given. */
 export async function connect(options = {}) {
+  checked("connect", options);
   if (!globalThis.WebSocket) throw new MeshError("UsageError", "zmesh.js needs a browser, or Node.js 22 or newer");
   const url = new URL(options.url ?? new URL("v1/socket", import.meta.url));
   url.protocol = url.protocol.replace("http", "ws");
