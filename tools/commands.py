@@ -632,8 +632,11 @@ async def purge(context: CommandContext, letter: int | None) -> Reports:
         yield report
 
 
-async def list_in_node(context: CommandContext, node: str | None) -> Reports:
-    """``node`` is this node, here and in the next functions, because ``NodeRuns`` passed the command on to it."""
+async def list_in_node(context: CommandContext, node: str | None, waiting: bool = False) -> Reports:
+    """``node`` is this node, here and in the next functions, because ``NodeRuns`` passed the command on to it.
+
+    That never happens with ``waiting``, which needs a stopped node.
+    """
     for report in _letter_reports(await context.network.dead_letters()):
         yield report
 
@@ -655,7 +658,14 @@ def _taker(to: int | Capability) -> str:
     return f"an agent that can {to.name}" if isinstance(to, Capability) else f"agent {to}"
 
 
-async def purge_in_node(context: CommandContext, node: str | None, letters: Sequence[int], every: bool) -> Reports:
+async def purge_in_node(
+    context: CommandContext,
+    node: str | None,
+    letters: Sequence[int],
+    every: bool,
+    waiting: bool = False,
+    to: int | None = None,
+) -> Reports:
     wanted = _chosen(letters, every)
     _check_there(wanted or [], await context.network.dead_letters())
     purged = await context.network.purge_dead_letters(wanted)
@@ -676,9 +686,12 @@ KEPT_BY = Argument("--node", "the node (default: the only one here with stored m
     "dead-letters list",
     "list the messages that handlers could not process, after all attempts",
     KEPT_BY,
+    Argument("--waiting", "instead count the messages that a stopped node has yet to deliver", options=SWITCH),
     in_node=list_in_node,
 )
-def list_on_disk(choice: ClientChoice, node: str | None) -> list[Report]:
+def list_on_disk(choice: ClientChoice, node: str | None, waiting: bool = False) -> list[Report]:
+    if waiting:
+        return _with_stopped(choice, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
     return _with_stored(choice, node, lambda stored: _letter_reports(stored.all() if stored else []))
 
 
@@ -717,9 +730,26 @@ def replay_on_disk(
     KEPT_BY,
     Argument("letters", "a number that 'list' shows", "LETTER", whole_number, {"nargs": "*"}),
     Argument("--all", "all of them", options=SWITCH | {"dest": "every"}),
+    Argument("--waiting", "instead delete the messages that a stopped node has yet to deliver", options=SWITCH),
+    Argument("--to", "with --waiting: only those for the agent with this id", "AGENT", _parse_agent_id),
     in_node=purge_in_node,
 )
-def purge_on_disk(choice: ClientChoice, node: str | None, letters: Sequence[int], every: bool) -> list[Report]:
+def purge_on_disk(
+    choice: ClientChoice,
+    node: str | None,
+    letters: Sequence[int],
+    every: bool,
+    waiting: bool = False,
+    to: int | None = None,
+) -> list[Report]:
+    if waiting:
+        if letters or (every and to is not None):
+            raise UsageError(
+                "--waiting deletes all waiting messages, or with --to AGENT those for one agent: give only that"
+            )
+        return _with_stopped(choice, node, lambda stored: _purge_waiting(stored, to))
+    if to is not None:
+        raise UsageError("--to chooses among the messages that wait to be delivered: add --waiting")
     wanted = _chosen(letters, every)
 
     def purge(stored: StoredDeadLetters | None) -> list[Report]:
@@ -728,6 +758,30 @@ def purge_on_disk(choice: ClientChoice, node: str | None, letters: Sequence[int]
         return [Report("purged", [f"{purged} purged"], {"letters": wanted, "purged": purged})]
 
     return _with_stored(choice, node, purge)
+
+
+def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
+    return [
+        Report("waiting", [f"{count:,} for agent {to}"], {"to_agent": to, "messages": count})
+        for to, count in counts.items()
+    ] or [Report("", ["no messages wait"])]
+
+
+def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Report]:
+    purged = stored.purge_waiting(to) if stored else 0
+    return [Report("purged", [f"{purged} purged"], {"letters": [], "purged": purged})]
+
+
+def _with_stopped(
+    choice: ClientChoice, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
+) -> list[Report]:
+    """Like ``_with_stored``, for work that a running node does not take over."""
+    try:
+        return _with_stored(choice, node, act)
+    except NodeRuns as error:
+        raise UsageError(
+            f"the node {error.node_id!r} is running, and --waiting needs a stopped one: stop it first"
+        ) from None
 
 
 def _with_stored(

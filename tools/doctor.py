@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+import zmesh
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
-from zmesh.errors import NetworkError
+from zmesh.errors import JournalError, NetworkError
 from zmesh.model import NodeStatus
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
@@ -104,6 +105,8 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     for incident in latest_incidents(network.past_incidents(), reached, wanted):
         if incident.kind == "foreign_mesh" and incident.source in addresses:
             continue  # ``other_mesh`` gives the advice, and the doctor itself may have caused the incident
+        if incident.kind == "messages_elsewhere" and not await asyncio.to_thread(_still_wait, network, incident.source):
+            continue
         when = clock_time(incident.at_ms)
         yield Finding(False, f"{when}, {incident.source or 'this node'}: {incident.reason}")
     silent = [
@@ -118,6 +121,19 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         if all(finding.is_well for finding in found):
             for finding in await other_mesh(network, address):
                 yield finding
+
+
+def _still_wait(network: AgentNetwork, name: str) -> bool:
+    """Whether messages wait in this node's journal, and it is stopped: it may have been started or purged since."""
+    keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+    path = keystore.journals().get(name)
+    if path is None or any(node.node_id == name for node in keystore.running()):
+        return False
+    try:
+        with zmesh.StoredDeadLetters(path) as stored:
+            return bool(stored.waiting())
+    except JournalError:
+        return True
 
 
 async def other_mesh(network: AgentNetwork, address: str) -> list[Finding]:

@@ -136,6 +136,55 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_door(tmp_path: Path) 
         assert node.type("dead-letters")["letters"] == []
 
 
+def leave_waiting(home: Path, *receivers: int) -> None:
+    """Have the stopped node ``desk`` hold a message for each of these agents."""
+
+    async def leave() -> None:
+        config = zmesh.NetworkConfig(home=home, node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
+        async with zmesh.AgentNetwork(config) as network:
+            agent = await network.register_agent(7)
+            await asyncio.gather(*(agent.send(to, b"old", durable=True) for to in receivers))
+
+    asyncio.run(leave())
+
+
+def test_messages_that_wait_for_nobody_are_counted_and_purged(filled: Path) -> None:
+    def waiting() -> dict[int, int]:
+        return {each["to_agent"]: each["messages"] for each in letters(filled, "list", "--waiting")}
+
+    leave_waiting(filled, 12345, 12345, 12, 13)
+    assert waiting() == {12: 1, 13: 1, 12345: 2}
+    assert letters(filled, "purge", "--waiting", "--to", "12345")[0]["purged"] == 2
+    assert waiting() == {12: 1, 13: 1}
+    assert letters(filled, "purge", "--waiting")[0]["purged"] == 2
+    assert (waiting(), len(letters(filled, "list"))) == ({}, 1)  # the dead letter stays
+    assert b"waiting messages to agent 12345" in run_here("zmesh", "audit", "search", home=filled).stdout
+
+    async def send_again() -> bytes:
+        config = zmesh.NetworkConfig(home=filled, node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
+        async with zmesh.AgentNetwork(config) as network:
+            receiver = await network.register_agent(12)
+            await receiver.send(12, b"new", durable=True)
+            return (await anext(receiver)).payload
+
+    assert asyncio.run(asyncio.wait_for(send_again(), PATIENCE_S)) == b"new"
+
+
+def test_the_advice_about_waiting_messages_ends_the_doctor_s_complaint(tmp_path: Path) -> None:
+    leave_waiting(tmp_path, 12345)
+    with start_node(tmp_path) as node:
+        reason = node.event("incident", kind="messages_elsewhere")["reason"]
+        purge = "dead-letters purge --waiting --node desk --to"
+        assert f"'zmesh {purge} ID'" in reason
+        assert b"durable messages wait" in run("zmesh", "doctor", home=tmp_path).stdout
+        assert run("zmesh", *purge.split(), "12345", home=tmp_path).stdout == b"1 purged\n"
+        assert b"durable messages wait" not in run("zmesh", "doctor", home=tmp_path).stdout
+        with start_node(tmp_path, "--name", "desk") as desk:
+            desk.event("banner")
+            refused = run("zmesh", *purge.split(), "12345", home=tmp_path)
+        assert (refused.returncode, b"--waiting needs a stopped one" in refused.stderr) == (2, True)
+
+
 def test_another_agent_can_have_them(filled: Path) -> None:
     (replayed,) = letters(filled, "replay", "1", "--to", "12")
     assert (replayed["event"], replayed["replayed"]) == ("replayed", 1)
@@ -215,6 +264,9 @@ def test_a_node_that_kept_nothing_has_none(tmp_path: Path) -> None:
     [
         ("purge", "say which to purge"),
         ("purge 1 --all", "say which to purge"),
+        ("purge 1 --waiting", "give only that"),
+        ("purge --all --waiting --to 7", "give only that"),
+        ("purge --all --to 7", "add --waiting"),
         ("replay 0", "'0' is not a whole number above 0"),
         ("replay", "the following arguments are required: LETTER"),
         ("lst", "invalid choice: 'lst'"),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -627,6 +627,32 @@ class StoredDeadLetters:
         note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, count=purged)
         return purged
 
+    def waiting(self) -> dict[int, int]:
+        """How many durable messages the node has yet to deliver, by the receiver's id. Raises ``JournalError``."""
+        counts: Counter[int] = Counter()
+        for run in OutboxTable(self._journal).load_now():
+            counts[run.to_agent] += len(run.senders)
+        return dict(sorted(counts.items()))
+
+    def purge_waiting(self, to: int | None = None) -> int:
+        """Delete the messages that wait for the agent ``to``, or for any agent. Returns how many there were.
+
+        A message that the receiver's node has stored already may still be handled. Raises ``JournalError``.
+        """
+        if to is not None:
+            check_agent_id(to)
+        outbox = OutboxTable(self._journal)
+        runs = [run for run in outbox.load_now() if to in (None, run.to_agent)]
+
+        def ask(done: Done[int]) -> None:
+            outbox.delete(runs, done)
+
+        wait_for(ask)
+        purged = sum(len(run.senders) for run in runs)
+        target = "waiting messages" if to is None else f"waiting messages to agent {to}"
+        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
+        return purged
+
     def _delete(self, letters: list[int] | None) -> int:
         def ask(done: Done[int]) -> None:
             self.inbox.purge(letters, done)
@@ -679,7 +705,9 @@ async def report_messages_elsewhere(
     for name, path in await asyncio.to_thread(holding_messages):
         reason = (
             f"durable messages wait to be sent in {path}, and the node {name!r} does not run: start it, by its name "
-            f"(node_id={name!r}, --name {name}), and give nodes that send durable messages names of their own"
+            f"(node_id={name!r}, --name {name}), and give nodes that send durable messages names of their own. If they "
+            f"are for an agent that will not come, 'zmesh dead-letters list --waiting --node {name}' shows their "
+            f"receivers, and 'zmesh dead-letters purge --waiting --node {name} --to ID' deletes them"
         )
         report("messages_elsewhere", reason, name)
 
