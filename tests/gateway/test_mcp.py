@@ -67,6 +67,8 @@ async def test_the_official_client_is_satisfied(tmp_path: Path, mode: str) -> No
         ("ask", {"to": "7", "text": None}, "ask needs 'text'; it takes to, text, timeout_s"),
         ("ask", {"to": "7", "text": "", "timeout": 5}, "ask has no 'timeout'"),
         ("send", {"to": "8", "text": "hi"}, "for the agent 8, which is not there now"),
+        ("send", {"to": "8", "text": "hi"}, "only when that agent and the gateway's node run at the same time"),
+        ("send", {"to": "7", "text": "hi"}, "kept, and on its way"),
     ],
 )
 @in_loop

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from typing import Any, Self
 import pytest
 
 import zmesh.gateway.assistant
-from tests.tools.programs import PATIENCE_S, Program, command, environment, start_node
+from tests.tools.programs import PATIENCE_S, Program, command, environment, run_here, start_node
 from zmesh.gateway.assistant import AllRights
 from zmesh.testing import Place, Simulation
 from zmesh.tools.assistant import Requests
@@ -150,6 +151,15 @@ def test_an_assistant_without_a_mesh_is_told_how_to_join_one(tmp_path: Path) -> 
     with Assistant(tmp_path, "ada") as ada:
         answer = ada.hear(ada.begin("tools/call", name="who", arguments={}))["result"]
         assert "zmesh-node" in json.loads(answer["content"][0]["text"])["note"]
+
+
+def test_an_assistant_is_told_when_a_message_to_an_unknown_id_arrives_and_how_to_drop_it(tmp_path: Path) -> None:
+    with Assistant(tmp_path, "ada") as ada:
+        told = ada.use("send", to="12345", text="hello")
+    assert told.startswith("no agent with the id 12345 is known now")
+    assert "only when that agent and your own 'zmesh mcp' run at the same time" in told
+    (purge,) = re.findall(r"'zmesh (dead-letters .*?)'", told)
+    assert run_here("zmesh", *purge.split(), home=tmp_path).stdout == b"1 purged\n"
 
 
 def test_two_assistants_talk(machines: tuple[Path, Path]) -> None:

@@ -205,6 +205,7 @@ class Assistant:
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
         self._network: AgentNetwork | None = None
         self._groups: set[str] = set()  # joined groups
+        self._has_token = False  # it is an agent on a gateway's node, and has no node of its own
 
     def described(self) -> Sequence[dict[str, object]]:
         """The tools, in the format of ``tools/list``."""
@@ -236,7 +237,7 @@ class Assistant:
 
         ``token`` is the name of the token that the assistant has sent to a gateway.
         """
-        self._network = network
+        self._network, self._has_token = network, bool(token)
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
         able = [self._name] if self._rights.may("offer", self._name) else []
         about = {"kind": "assistant"} | ({"token": token} if token else {})
@@ -309,7 +310,9 @@ class Assistant:
 
     @tool
     async def send(self, to: str, text: str) -> object:
-        """Send a message to an agent, without an answer. An agent that is away gets it later, if you send to its id."""
+        """Send a message to an agent, without an answer. If you send to the id of an agent that is away, the message
+        waits on your node. It arrives only when that agent and your node are in the mesh at the same time.
+        """
         network, own = self._here
         destination = self._destination(to)
         await network.wait_for_news()
@@ -319,9 +322,24 @@ class Assistant:
                 "To reach one that is away, send to its id"
             )
         receipt = await own.send(destination, text.encode(), durable=True)
-        if isinstance(destination, int) and network.registry.agent(destination) is None:
-            return f"kept as {receipt.message_id} for the agent {destination}, which is not there now"
-        return f"kept, and on its way as {receipt.message_id}"
+        on_its_way = f"kept, and on its way as {receipt.message_id}"
+        if isinstance(destination, Capability):
+            return on_its_way
+        there = network.registry.agent(destination)
+        if there is not None and there.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE):
+            return on_its_way
+        sender = "the gateway's node" if self._has_token else "your own 'zmesh mcp'"
+        waits = (
+            f"kept as {receipt.message_id} for the agent {destination}, which is not there now. It waits on "
+            f"{network.node_id}, and arrives only when that agent and {sender} run at the same time"
+        )
+        if there is not None:
+            return waits
+        return (
+            f"no agent with the id {destination} is known now: it is away, or the id is wrong ('who' lists the ids). "
+            f"The message is {waits}. If the id is wrong, tell your user that 'zmesh dead-letters purge --waiting "
+            f"--node {network.node_id} --to {destination}' deletes it while that node is stopped"
+        )
 
     @tool
     async def read(self, wait_s: float = 0.0, seen: int | None = None) -> object:
