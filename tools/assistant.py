@@ -20,7 +20,7 @@ import msgspec
 import zmesh
 from zmesh.config import CLIENT_SETTINGS, LISTEN, NAME_FORM, NetworkConfig
 from zmesh.errors import UsageError
-from zmesh.gateway.assistant import AllRights, Assistant
+from zmesh.gateway.assistant import AllRights, Assistant, group_to_hear
 from zmesh.gateway.mcp import RpcError, cancelled_by, error_response, read, respond
 from zmesh.tools.console import ExitCode, Report, discard_output, run_program
 from zmesh.tools.options import Argument, ClientChoice, Parser, add_flags, choose, disk_command, local_addresses
@@ -28,6 +28,8 @@ from zmesh.tools.terminal import StopRequest, reading, stop_on_signals
 
 
 def _name(text: str) -> str:
+    if text.isascii() and text.isdigit():
+        raise UsageError(f"{text!r:.80} is no name for an assistant: others would take it for an id, so add a letter")
     if re.fullmatch(r"[A-Za-z0-9][\w.-]{0,62}", text, re.ASCII):
         return text
     raise UsageError(f"{text!r:.80} is no name for an assistant: it must be {NAME_FORM}")
@@ -41,6 +43,7 @@ ARGUMENTS: Final = (
         "--group",
         "also get the messages of this group; may be repeated",
         "GROUP",
+        group_to_hear,
         options={"dest": "groups", "action": "append", "default": []},
     ),
 )

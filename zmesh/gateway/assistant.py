@@ -389,6 +389,13 @@ class Assistant:
         return [key for key in found if self._rights.may("read", key)]
 
 
+def group_to_hear(group: str) -> str:
+    """Check the name or pattern of a group before the mesh is joined. Raises ``UsageError``."""
+    from zmesh.messaging.arguments import checked_group  # slow, and only needed by assistants with groups
+
+    return checked_group(group)
+
+
 def _readable(value: object) -> object:
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else msgspec.to_builtins(value)
 
