@@ -24,7 +24,7 @@ from msgspec.structs import replace
 import zmesh
 import zmesh.security
 from zmesh.config import NetworkConfig, parse_peer_address, user_path
-from zmesh.errors import KeystoreError, RequestTimeout, UnknownAgent, UsageError
+from zmesh.errors import JournalError, KeystoreError, RequestTimeout, UnknownAgent, UsageError
 from zmesh.model import (
     AgentNode,
     Capability,
@@ -337,8 +337,17 @@ DURABLE = Argument(
 )
 
 
+def _check_disk(context: CommandContext, durable: bool) -> None:
+    if durable and context.is_client:
+        raise JournalError(
+            "--durable needs a running node of this machine to keep the message: start 'zmesh-node', and give this "
+            "command none of --bootstrap, --discover, --mdns, --strong and --log-level"
+        )
+
+
 @network_command("send", "send a message to an agent, and wait until its node has it", TO, TEXT, DURABLE)
 async def send(context: CommandContext, to: int | Capability, payload: bytes, durable: bool = False) -> Reports:
+    _check_disk(context, durable)
     async with context.agent() as agent:
         if not durable:
             await context.until_known(to)
@@ -407,6 +416,7 @@ async def request(
     DURABLE,
 )
 async def publish(context: CommandContext, group: str, payload: bytes, key: str = "", durable: bool = False) -> Reports:
+    _check_disk(context, durable)
     async with context.agent() as agent:
         await context.until_settled()
         receipt = await agent.publish(group, payload, key=key, durable=durable)

@@ -335,6 +335,13 @@ def test_an_interrupt_while_the_payload_is_typed_ends_it(tmp_path: Path) -> None
         assert typing.interrupt_until_it_ends() == 130
 
 
+@pytest.mark.parametrize("words", ["send 7 x", "publish lab x"])
+def test_a_durable_message_without_a_node_to_keep_it_says_to_start_one(lasting: Path, words: str) -> None:
+    ended = run_here("zmesh", *words.split(), "--durable", home=lasting)  # it joins as a client
+    assert ended.returncode != 0
+    assert b"--durable needs a running node of this machine to keep the message: start 'zmesh-node'" in ended.stderr
+
+
 def test_a_sent_message_has_an_id_for_why(lasting: Path) -> None:
     sent = run_here("zmesh", "send", "echo", "hi", home=lasting).stdout.decode()
     assert re.fullmatch(r"delivered 2 bytes to echo, as message \S+:\S+\n", sent)
