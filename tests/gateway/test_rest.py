@@ -349,3 +349,12 @@ async def test_a_token_that_is_revoked_ends_what_it_has_begun(tmp_path: Path, mo
             assert (found[-1][0], found[-1][1]["error"]) == ("error", "NotLetIn")
         async with client.get("/v1/nodes", headers=guest) as answer:
             assert answer.status == 401
+
+
+@in_loop
+async def test_a_wrong_method_is_told_all_that_the_path_takes(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (_, client):
+        for method, path, allowed in (("POST", "/v1/state/a/b", "DELETE, GET, HEAD, PUT"), ("GET", "/mcp", "POST")):
+            async with client.request(method, path) as answer:
+                assert (answer.status, answer.headers["Allow"]) == (405, allowed)
+                assert (await answer.json())["text"] == f"{path} takes {allowed}, not {method}"

@@ -14,7 +14,7 @@ from starlette.middleware import Middleware
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import ClientDisconnect, HTTPConnection, Request
 from starlette.responses import JSONResponse, Response
-from starlette.routing import BaseRoute, Mount, Router
+from starlette.routing import BaseRoute, Match, Mount, Route, Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmesh import (
@@ -80,6 +80,7 @@ def app(network: AgentNetwork, *, origins: Sequence[str] = (), limits: Limits | 
         exception_handlers={NetworkError: _explain, HTTPException: _explain_http, ClientDisconnect: _drop},
     )
     made.state.gateway = gateway
+    made.state.routes = [route for route in inside if isinstance(route, Route)]
     made.state.sessions = websocket.SessionTable(gateway)
     return made
 
@@ -190,7 +191,9 @@ async def _explain_http(request: Request, error: Exception) -> Response:
     """Explain Starlette's own errors: an unknown path, or a method that the path does not support."""
     status, headers = (error.status_code, error.headers) if isinstance(error, HTTPException) else (500, None)
     text = f"there is no {request.url.path} here: {request.scope.get('root_path', '')}/openapi.json lists what there is"
-    if headers and "Allow" in headers:
+    if headers and "Allow" in headers:  # Starlette names only the methods of the first route with this path
+        routes = [route for route in request.app.state.routes if route.matches(request.scope)[0] is not Match.NONE]
+        headers = {"Allow": ", ".join(sorted({method for route in routes for method in route.methods}))}
         text = f"{request.url.path} takes {headers['Allow']}, not {request.method}"
     return JSONResponse({"error": HTTPStatus(status).phrase.replace(" ", ""), "text": text}, status, headers)
 
