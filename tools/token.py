@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import zmesh.security
-from zmesh.config import NetworkConfig
+from zmesh.config import NetworkConfig, nearest
 from zmesh.errors import ConfigurationError
 from zmesh.model import now_ms
 from zmesh.tools.commands import CommandContext
@@ -44,7 +44,9 @@ def _make(
     role: Sequence[str] = (),
     may: Sequence[str] = (),
 ) -> list[Report]:
-    text, token = _tokens(config).make(name, now_ms(), valid, role, may)
+    tokens = _tokens(config)
+    warnings = _unknown_roles(config, role)
+    text, token = tokens.make(name, now_ms(), valid, role, may)
     lines = [f"the token {token.name!r} is good until {clock_time(token.expires_ms)}, and is not shown again"]
     if role and not keystore_of(config).policy():
         lines.append("there is no policy yet, and until then it may do everything: limit it with --may")
@@ -54,7 +56,28 @@ def _make(
             f"in a browser:  {url}/#{text}",
             f"in a shell:    curl -H 'Authorization: Bearer {text}' {url}/v1/nodes",
         ]
-    return [Report("token", [text], {"token": text, **_fields(token)}), Report("", lines, beside_output=True)]
+    return [
+        Report("token", [text], {"token": text, **_fields(token)}),
+        Report("", lines, beside_output=True),
+        *warnings,
+    ]
+
+
+def _unknown_roles(config: NetworkConfig, roles: Sequence[str]) -> list[Report]:
+    """Warn of roles that the policy does not name. They are no error, because a later policy may name them."""
+    if not roles or not (text := keystore_of(config).policy()):
+        return []
+    try:
+        parties = zmesh.security.read_policy(text, is_signed=True).parties.values()
+    except zmesh.security.PolicyError:  # written for a later version
+        return []
+    known = {role for party in parties for role in party.roles}
+    lines = [
+        f"the policy gives no rights to the role {role!r}{nearest(role, known) if known else ', or to any other'}"
+        for role in dict.fromkeys(roles)
+        if role not in known
+    ]
+    return [Report("", lines, beside_output=True, is_for_logs=True)] if lines else []
 
 
 @network_command(

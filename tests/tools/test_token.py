@@ -89,3 +89,16 @@ def test_whoever_gives_a_role_that_limits_nothing_is_told(tmp_path: Path) -> Non
     assert run_here("zmesh", "init", home=tmp_path).returncode == 0
     _, told = make_on_disk(ClientChoice(home=tmp_path), "anna", 60.0, ["guest"], [])
     assert "there is no policy yet" in told.lines[1]
+
+
+def test_a_role_that_the_policy_does_not_name_is_warned_of(tmp_path: Path) -> None:
+    policy = '[owner]\nnodes = ["desk"]\nmay.do = "everything"\n[guests]\nroles = ["guest"]\nmay.ask = ["echo"]\n'
+    (tmp_path / "policy.toml").write_text(policy)
+    with start_node(tmp_path, "--name", "desk") as node:
+        node.event("banner")
+        applied = run("zmesh", "policy", "apply", str(tmp_path / "policy.toml"), home=tmp_path)
+        assert applied.returncode == 0, applied.stderr
+        slip = run("zmesh", "token", "--role", "geust", home=tmp_path)
+    assert (slip.returncode, slip.stdout[:4]) == (0, b"zmt_")
+    assert b"no rights to the role 'geust'; did you mean 'guest'?" in slip.stderr
+    assert run_here("zmesh", "token", "--role", "guest", home=tmp_path).stderr == b""
