@@ -138,7 +138,8 @@ def destination(word: str) -> int | Capability:
     if not (word.isascii() and word.isdigit()):
         return Capability(word)
     if len(word) > _MAX_ID_DIGITS or not is_agent_id(int(word)):
-        raise UsageError(f"agent id {word[:_MAX_ID_DIGITS]} is too large: ids go from 0 to 2**64 - 1")
+        shown = word if len(word) <= _MAX_ID_DIGITS else f"{word[:_MAX_ID_DIGITS]}... ({len(word):,} digits)"
+        raise UsageError(f"agent id {shown} is too large: ids go from 0 to 2**64 - 1")
     return int(word)
 
 

@@ -131,6 +131,12 @@ def test_a_destination_is_an_id_or_a_capability() -> None:
     assert parse_destination("٣") == Capability("٣")  # a digit that int() would take
 
 
+@pytest.mark.parametrize(("digits", "shown"), [(20, "9{20}"), (23, r"9{20}\.\.\. \(23 digits\)")])
+def test_an_id_that_is_too_large_is_quoted_whole_or_visibly_cut(digits: int, shown: str) -> None:
+    with pytest.raises(UsageError, match=f"agent id {shown} is too large"):
+        parse_destination("9" * digits)
+
+
 def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
     with Program(command("zmesh-node", "--name", "desk"), home=tmp_path) as node:
         node.line("echo")
