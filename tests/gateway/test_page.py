@@ -104,6 +104,14 @@ def test_an_agent_is_asked_by_the_form(page: Page) -> None:
     expect(page.locator("#answer")).to_contain_text("no active agent has the capability 'nobody'")
 
 
+def test_the_agent_of_a_token_is_shown_without_a_capability(page: Page) -> None:
+    page.get_by_role("tab", name="Ask").click()
+    page.get_by_label("To", exact=True).fill("echo")
+    page.get_by_role("button", name="Ask", exact=True).click()
+    page.get_by_role("tab", name="Agents").click()
+    expect(page.locator("#agents tr", has_text="kind: gateway").first.locator("td").first).to_have_text("\N{EN DASH}")
+
+
 def test_shared_state_is_shown_and_changed(served: Served, page: Page) -> None:
     run("zmesh", "state", "put", "rooms/hall/light", "off", home=served.home)
     page.get_by_role("tab", name="State").click()

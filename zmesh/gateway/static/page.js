@@ -544,7 +544,7 @@ const NODE_COLUMNS = [
 ];
 
 const AGENT_COLUMNS = [
-  text(({ info }) => (info.capabilities.length > 1 ? info.capabilities.join(", ") : nameOf(info))),
+  text(({ info }) => info.capabilities.join(", ") || "–"),
   text(({ info }) => info.agent_id),
   text(({ info }) => info.node_id),
   badge(({ info, breaker }) =>
