@@ -107,8 +107,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
             continue  # ``other_mesh`` gives the advice, and the doctor itself may have caused the incident
         if incident.kind == "messages_elsewhere" and not await asyncio.to_thread(_still_wait, network, incident.source):
             continue
-        when = clock_time(incident.at_ms)
-        yield Finding(False, f"{when}, {incident.source or 'this node'}: {incident.reason}")
+        yield incident_finding(incident)
     silent = [
         node
         for node in network.registry.nodes()
@@ -121,6 +120,12 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         if all(finding.is_well for finding in found):
             for finding in await other_mesh(network, address):
                 yield finding
+
+
+def incident_finding(incident: Incident) -> Finding:
+    """Name the source once: some reasons begin with it."""
+    source = incident.source or "this node"
+    return Finding(False, f"{clock_time(incident.at_ms)}, {source}: {incident.reason.removeprefix(f'{source}: ')}")
 
 
 def _still_wait(network: AgentNetwork, name: str) -> bool:
@@ -152,8 +157,11 @@ async def other_mesh(network: AgentNetwork, address: str) -> list[Finding]:
 def members(network: AgentNetwork) -> list[Finding]:
     """Check which nodes are there, and which are missing. Nodes that left properly are not a fault."""
     others = [node for node in network.registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
+    advice = (
+        "check that its machine is on and its node runs; if so, type 'zmesh doctor' there too, and look for a firewall"
+    )
     findings = [
-        Finding(False, f"{node.node_id} is {node.status.value}, last at {node_address(node)}")
+        Finding(False, f"{node.node_id} is {node.status.value}, last at {node_address(node)}", advice)
         for node in others
         if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
     ]

@@ -18,7 +18,7 @@ from tests.tools.programs import PATIENCE_S, Event, command, environment, node_p
 from zmesh import Incident
 from zmesh.core.rulings import Ruling, Standing
 from zmesh.security.certificates import why_revoked
-from zmesh.tools.doctor import latest_incidents
+from zmesh.tools.doctor import incident_finding, latest_incidents
 
 
 def findings(output: bytes) -> dict[str, tuple[bool, str | None]]:
@@ -54,6 +54,12 @@ def test_who_has_found_others_has_no_fault_in_addresses_that_nobody_gave() -> No
     assert latest_incidents([given, remembered], wanted=None) == [given, remembered]
 
 
+@pytest.mark.parametrize("reason", ["tcp://127.0.0.1:7650: no answer", "no answer"])
+def test_the_source_of_an_incident_is_named_once(reason: str) -> None:
+    silent = Incident(kind="seed_unanswered", reason=reason, source="tcp://127.0.0.1:7650", count=1)
+    assert incident_finding(silent).text.partition(", ")[2] == "tcp://127.0.0.1:7650: no answer"
+
+
 def about(kind: str, name: str, event: Event) -> bool:
     return event["event"] == kind and event["node"]["node_id"] == name
 
@@ -87,13 +93,10 @@ def test_a_program_that_has_ended_is_a_fault_only_if_it_did_not_say_so(tmp_path:
             dies.signal(signal.SIGKILL)
             desk.expect(partial(about, "node_left", "ends"))
             desk.expect(partial(about, "node_died", "dies"))
-        faults = [
-            text
-            for text, (is_well, _) in findings(run("zmesh", "doctor", "--json", home=tmp_path).stdout).items()
-            if not is_well
-        ]
+        said = run("zmesh", "doctor", "--json", home=tmp_path).stdout
+    faults = [text for text, (is_well, _) in findings(said).items() if not is_well]
     assert [text for text in faults if "ends" in text] == []
-    assert [text for text in faults if text.startswith("dies is disconnected")]
+    assert "check that its machine is on and its node runs" in advice_on(said, "dies is disconnected")
 
 
 def test_without_a_node_it_says_to_start_one(tmp_path: Path) -> None:
