@@ -356,6 +356,10 @@ async def test_mistakes_are_explained_and_do_no_harm(tmp_path: Path, monkeypatch
         while (op := await client.next())["op"] != "error":
             pass
         assert "cannot acknowledge 10000 messages" in op["text"]
+        await client.socket.send("{bad")
+        while (op := await client.next())["op"] != "error":
+            pass
+        assert ("{bad" in op["text"], "id" in op) == (True, False)
         await client.socket.send(b"\xff")  # JSON is text
         bye = await client.next()
         assert (bye["op"], MSGPACK_PROTOCOL in bye["text"]) == ("bye", True)
