@@ -17,14 +17,31 @@ def script(shell: str, home: Path) -> str:
     return ended.stdout.decode()
 
 
+LEVELS = ["debug", "error", "info", "warning"]
+LINES = [
+    ("zmesh mem", ["members"]),
+    ("zmesh state ge", ["get"]),
+    ("zmesh --json listen --gr", ["--group"]),
+    ("zmesh-node --adv", ["--advertise"]),
+    ("zmesh --mesh lab me", ["members"]),
+    ("zmesh --mesh state me", ["members"]),
+    ("zmesh send echo hello --du", ["--durable"]),
+    ("zmesh state get --strong --js", ["--json"]),  # a switch here, and a setting with a value elsewhere
+    ("zmesh completion z", ["zsh"]),
+    ("zmesh --log-level ", LEVELS),
+    ("zmesh-node --log-level ", LEVELS),
+    ("zmesh --mesh me", []),
+]
+
+
 @pytest.mark.parametrize(
     ("line", "wanted"),
     [
-        ("zmesh mem", ["members"]),
-        ("zmesh state ge", ["get"]),
-        ("zmesh --json listen --gr", ["--group"]),
+        *LINES,
         ("/opt/bin/zmesh raft ", ["snapshot", "status", "transfer"]),
-        ("zmesh-node --adv", ["--advertise"]),
+        ("zmesh --bootstrap tcp : //desk : 7650 me", ["members"]),  # as bash splits words
+        ("zmesh --mesh = lab me", ["members"]),
+        ("zmesh --log-level =", LEVELS),
     ],
 )
 def test_bash_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
@@ -38,12 +55,12 @@ def test_bash_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("fish") is None, reason="fish is not installed")
-def test_fish_completes(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("line", "wanted"), LINES)
+def test_fish_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
     (tmp_path / "zmesh.fish").write_text(script("fish", tmp_path))
-    for line, wanted in (("zmesh mem", "members"), ("zmesh state ge", "get")):
-        ask = f"source {tmp_path}/zmesh.fish; complete -C '{line}'"
-        done = subprocess.run(["fish", "-c", ask], capture_output=True, text=True, check=True, timeout=60)
-        assert done.stdout.split()[0] == wanted
+    ask = f"cd {tmp_path}; source zmesh.fish; rm zmesh.fish; complete -C '{line}'"
+    done = subprocess.run(["fish", "-c", ask], capture_output=True, text=True, check=True, timeout=60)
+    assert (sorted(each.split()[0] for each in done.stdout.splitlines()), done.stderr) == (wanted, "")
 
 
 def test_zsh_loads_what_bash_completes_by(tmp_path: Path) -> None:
