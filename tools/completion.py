@@ -108,7 +108,7 @@ _zmesh_command() {
 _zmesh() {
   local line=${COMP_WORDS[0]##*/} words='' valued='' option='' word
   _zmesh_command "$line"
-  for word in "${COMP_WORDS[@]:1:COMP_CWORD-1}"; do
+  for word in "${COMP_WORDS[@]:1:$((COMP_CWORD-1))}"; do
     if [[ -n $option ]]; then
       [[ $word == '=' ]] || option=''
     elif [[ " $valued " == *" $word "* ]]; then

@@ -63,6 +63,18 @@ def test_fish_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
     assert (sorted(each.split()[0] for each in done.stdout.splitlines()), done.stderr) == (wanted, "")
 
 
+@pytest.mark.skipif(shutil.which("zsh") is None, reason="zsh is not installed")
+@pytest.mark.parametrize(("line", "wanted"), LINES)
+def test_zsh_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
+    *words, last = line.split(" ")
+    quoted = " ".join(f"'{word}'" for word in (*words, last))
+    ask = f"COMP_WORDS=({quoted}); COMP_CWORD={len(words)}; compgen -F _zmesh -- '{last}'"  # as bashcompinit does
+    program = f"ZDOTDIR={tmp_path}\n{script('zsh', tmp_path)}\n{ask}"
+    done = subprocess.run(["zsh", "-fc", program], capture_output=True, text=True, check=False, timeout=60)
+    offered = sorted(word for word in done.stdout.split() if word.startswith(last))  # zsh itself filters them later
+    assert (offered, done.stderr) == (wanted, "")
+
+
 def test_zsh_loads_what_bash_completes_by(tmp_path: Path) -> None:
     assert script("zsh", tmp_path).endswith(script("bash", tmp_path))
 
