@@ -98,7 +98,7 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
 
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
-    for finding in (*members(network), *ways(network), *local_findings(str(network.config.home))):
+    for finding in (*members(network), *strong_store(network), *ways(network), *local_findings(str(network.config.home))):
         yield finding
     reached = {node.node_id for node in network.registry.nodes() if node.connection or node.has_left}
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
@@ -177,6 +177,14 @@ def members(network: AgentNetwork) -> list[Finding]:
     if twice:
         findings.append(Finding(False, f"on two nodes: agent {', '.join(twice)}", "give each agent an id of its own"))
     return findings
+
+
+def strong_store(network: AgentNetwork) -> list[Finding]:
+    """Check that strong keys, locks and singletons can be used here, if the mesh has any."""
+    if network.coordinator.status().has_majority is not False:
+        return []
+    advice = "'zmesh raft status' lists the voters: start those that are missing, or connect this machine to them"
+    return [Finding(False, "strong keys and locks cannot be used: most voters of their store are missing", advice)]
 
 
 def ways(network: AgentNetwork) -> list[Finding]:

@@ -27,6 +27,7 @@ from zmesh.testing.planes import make_record
 from zmesh.testing.scenario import Outcome, run_trial
 from zmesh.testing.simulation import Main
 from zmesh.testing.world import World
+from zmesh.tools import doctor
 from zmesh.wire.strong import CommandResults
 
 NAMES = ("n0", "n1", "n2")  # the voters; n0 leads at first
@@ -356,8 +357,10 @@ def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() 
             if len(starts) == 1:
                 await network.state.strong("key").put(b"")
                 await asyncio.sleep(5.0)
+                assert doctor.strong_store(network) == []
             else:
                 await asyncio.sleep(3.0)
+                assert [finding.is_well for finding in doctor.strong_store(network)] == [False]
                 voters.extend(voter.node_id for voter in (await network.state.strong_status()).voters)
 
     async def scenario(simulation: Simulation) -> None:
