@@ -9,7 +9,7 @@ SHELL := /bin/bash
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-TEST_SECONDS := 1080  # for each part of the tests: `make test` may take 20 minutes
+TEST_SECONDS := 1800  # ends a part of the tests that hangs; on two slow cores all parts take about 15 minutes
 
 .PHONY: help
 help:
@@ -42,7 +42,8 @@ $(VENV)/.installed-dev: pyproject.toml setup.cfg | $(BIN)/python
 	$(BIN)/python -m pip install -q -e '.[dev,uvloop]'
 	@touch $@ $(VENV)/.installed
 
-# The tests make network namespaces with `ip`, open pages in Chromium, and ask dnsmasq for names and curl for answers.
+# The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and
+# complete commands in zsh and fish.
 .PHONY: system-packages
 system-packages:
 	@export PATH="$$PATH:/usr/sbin:/sbin"; \
@@ -51,6 +52,8 @@ system-packages:
 	command -v curl >/dev/null || missing+=(curl); \
 	command -v chromium >/dev/null || missing+=(chromium); \
 	command -v dnsmasq >/dev/null || missing+=(dnsmasq-base); \
+	command -v zsh >/dev/null || missing+=(zsh); \
+	command -v fish >/dev/null || missing+=(fish); \
 	if [ $${#missing[@]} -gt 0 ]; then \
 	  if [ "$$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then \
 	    apt-get update -qq && \

@@ -98,7 +98,12 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
 
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
-    for finding in (*members(network), *strong_store(network), *ways(network), *local_findings(str(network.config.home))):
+    for finding in (
+        *members(network),
+        *strong_store(network),
+        *ways(network),
+        *local_findings(str(network.config.home)),
+    ):
         yield finding
     reached = {node.node_id for node in network.registry.nodes() if node.connection or node.has_left}
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()

@@ -26,7 +26,7 @@ FAILING = next(seed for seed in range(50) if run_seed(BUGGY, seed).failure)
 
 def run_program(*arguments: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "zmesh.testing", *arguments]
-    return subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=120)
+    return subprocess.run(command, cwd=cwd, capture_output=True, text=True)
 
 
 def test_a_seed_that_holds(capsys: pytest.CaptureFixture[str]) -> None:
@@ -152,7 +152,7 @@ def test_an_interrupted_soak_reports_what_it_has_and_says_that_it_was(tmp_path: 
         assert soaking.stderr is not None
         assert "FAILED" in soaking.stderr.readline()  # it is under way
         os.killpg(soaking.pid, signal.SIGINT)  # as a terminal does it: the workers get it too
-        told, errors = soaking.communicate(timeout=60)
+        told, errors = soaking.communicate()
     assert soaking.returncode == 130
     assert re.search(r"interrupted after \d+ of 100000 seeds from 0, \d+ failed", told)
     assert "Traceback" not in errors

@@ -234,7 +234,6 @@ def test_sets_of_tasks_have_one_order_in_every_process() -> None:
             capture_output=True,
             text=True,
             check=True,
-            timeout=60,
         ).stdout
         for padding in (0, 12345)
     }

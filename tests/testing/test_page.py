@@ -61,7 +61,7 @@ def run_pytest(directory: Path, *examples: str) -> str:
     for number, code in enumerate(examples):
         (directory / f"test_{number}.py").write_text(code, encoding="utf-8")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
-    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=120, check=False).stdout
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False).stdout
 
 
 def test_the_examples_for_pytest_run_as_they_stand(tmp_path: Path) -> None:

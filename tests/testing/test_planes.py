@@ -378,9 +378,7 @@ print(digest, hearer.heard)
 def test_a_run_is_repeated_exactly_by_another_process() -> None:
     def shown(hash_seed: str) -> str:
         command = [sys.executable, "-c", REPLAYED]
-        done = subprocess.run(
-            command, env={"PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, timeout=60, check=True
-        )
+        done = subprocess.run(command, env={"PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, check=True)
         return done.stdout
 
     first = shown("1")

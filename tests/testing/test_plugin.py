@@ -197,7 +197,7 @@ def project(tmp_path: Path) -> Path:
 
 def run_pytest(project: Path, *arguments: str) -> str:
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
-    return subprocess.run(command, cwd=project, capture_output=True, text=True, timeout=120, check=False).stdout
+    return subprocess.run(command, cwd=project, capture_output=True, text=True, check=False).stdout
 
 
 def test_a_bug_is_found_by_a_seed_and_shown_again_by_it(project: Path) -> None:

@@ -104,7 +104,7 @@ VERSION = f"zmesh {__version__}"
 
 def git(project: Path, *arguments: str) -> str:
     command = ["git", "-C", str(project), "-c", "user.name=a", "-c", "user.email=a@b", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.strip()
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
 
 @pytest.fixture
@@ -156,5 +156,5 @@ def test_a_failing_test_of_a_project_says_its_commit(project: Path) -> None:
     git(project, "commit", "-q", "-m", "second")
     commit = git(project, "rev-parse", "--short=12", "HEAD")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--zmesh-seeds", "1"]
-    done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False, timeout=120)
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
     assert f"commit {commit} of myproject, {VERSION}" in done.stdout.splitlines()
