@@ -173,7 +173,9 @@ async def test_who_has_left_is_told_so_at_once(home: Path) -> None:
 
 
 @in_loop
-async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(home: Path) -> None:
+async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(
+    home: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         await a.apply_policy(b'[everyone]\nmay.publish-to = ["news"]\nmay.subscribe-to = ["news"]\n')
@@ -184,6 +186,7 @@ async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(home: Path)
                 await a.coordinator.keyed("accounts")
             with pytest.raises(zmesh.Refused, match=r'may\.offer = \["accounts"\]'):
                 await a.coordinator.keyed("accounts", lambda key, state: None)
+    assert "cannot be offered" not in caplog.text  # the exception has said it
 
 
 @in_loop

@@ -231,8 +231,11 @@ class Singleton:
                 await self._begin(term)
                 failure = await self._hold(term)
             except NetworkError as error:
-                self._on_queued(error)
-                await retry.pause(error)
+                if self._is_known.done():
+                    await retry.pause(error)
+                else:  # the caller is still waiting, and gets a refusal as an exception
+                    self._on_queued(error)
+                    await asyncio.sleep(RETRY_S)
             finally:
                 await finished(term.release())
             if failure is None:
