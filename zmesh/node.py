@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final, Unpack
 
 import msgspec
@@ -36,6 +37,7 @@ from zmesh.security import Identity, PolicyStatus, Verifier
 from zmesh.security.access import AccessControl, certified_roles
 from zmesh.security.administration import Administration, Outcome, holders
 from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Sealer
 from zmesh.state.state import StateHost
 
@@ -117,7 +119,9 @@ class Node:
         self.access = self._make_access()
         identity = self._identity
         verifier = Verifier(identity.mesh_id, identity.authority_public)
-        self.sealer = Sealer(lambda: self._identity, verifier, self.registry.certificate_of, self._wall_ms)
+        self.sealer = Sealer(
+            lambda: self._identity, verifier, self.registry.certificate_of, self._wall_ms, self._revocation_of
+        )
         self.plane = self._make_data_plane()
         self.auditor = Auditor(
             self.plane,
@@ -194,6 +198,17 @@ class Node:
 
     def _wall_ms(self) -> int:
         return self._planes.carrier.wall_ns() // 1_000_000
+
+    @cached_property
+    def _rulings(self) -> Rulings:
+        return self.credentials.open_rulings()
+
+    def _revocation_of(self, node_id: str) -> str:
+        """Why a node that is still listed was revoked; "" if it was not. Raises ``KeystoreError``."""
+        identity, certificate = self._identity, self.registry.certificate_of(node_id)
+        self._rulings.refresh()
+        verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
+        return verifier.revocation_of(certificate) if certificate else ""
 
     def _make_access(self) -> AccessControl:
         identity = self._identity

@@ -230,3 +230,20 @@ async def test_nodes_of_earlier_versions_take_part(tmp_path: Path, earlier_versi
         finally:
             process.kill()
             await asyncio.to_thread(process.communicate)
+
+
+@pytest.mark.parametrize("is_sealed", [False, True])
+@in_loop
+async def test_a_member_gets_its_copy_before_its_node_has_announced_the_agent(home: Path, is_sealed: bool) -> None:
+    """That it has joined is told over the link, which is quicker than the gossip about new agents."""
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        sender, heard = await a.register_agent(7), []
+        await (await b.register_agent(9, handler=heard.append)).join_group(GROUP)
+        await a.registry.wait_for_agent(9, PATIENCE_S)
+        await (await sender.publish(GROUP, b"first", durable=True)).handled(PATIENCE_S)
+        for _ in range(5):
+            member = await b.register_agent(handler=heard.append)
+            await member.join_group(GROUP)
+            await (await sender.publish(GROUP, b"next", durable=True, sealed=is_sealed)).handled(PATIENCE_S)
+            assert member.agent_id in [message.to_agent for message in heard]

@@ -294,6 +294,27 @@ async def answers(agent: zmesh.Agent, network: zmesh.AgentNetwork, name: str) ->
 
 
 @in_loop
+async def test_nothing_is_sealed_for_a_revoked_member_of_a_group_and_the_others_get_theirs(tmp_path: Path) -> None:
+    async with machines(tmp_path, "desk", "thief") as mesh:
+        desk = mesh["desk"]
+        sender, heard = await desk.register_agent(1), []
+        for node, agent_id in ((desk, 2), (mesh["thief"], 3)):
+            await (await node.register_agent(agent_id, handler=heard.append)).join_group("family")
+        await desk.registry.wait_for_agent(3, PATIENCE_S)
+        while 3 not in [message.to_agent for message in heard]:  # until the sender knows that member
+            await (await sender.publish("family", b"before", durable=True, sealed=True)).handled(PATIENCE_S)
+        await desk.revoke("thief")
+        await until(lambda: not sees(desk, "thief"), "it is out")
+        await (await sender.publish("family", b"after", durable=True, sealed=True)).handled(PATIENCE_S)
+        assert [message.to_agent for message in heard if message.payload == b"after"] == [2]
+        assert desk.statistics().lost_unknown_agent == 1
+        await sender.publish("family", b"at once", sealed=True)
+        await until(lambda: heard[-1].payload == b"at once", "the other member has it")
+        with pytest.raises(zmesh.UsageError, match="nothing can be sealed for 'thief': thief was taken out"):
+            await desk.state.put("code", b"1234", readers=["desk", "thief"])
+
+
+@in_loop
 async def test_a_node_of_an_earlier_version_stays_and_goes_on_with_the_revoked_one(
     tmp_path: Path, earlier_version: Path
 ) -> None:

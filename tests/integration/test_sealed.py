@@ -318,7 +318,9 @@ async def test_a_durable_message_to_a_group_is_sealed_for_each_member_that_is_kn
             await (await node.register_agent(agent_id, handler=hear)).join_group("alarms.fire")
         with pytest.raises(Refused, match="sealed=True"):
             await sender.publish("alarms.fire", SECRET, durable=True)
-        while len({*heard}) < 2:  # until the sender knows both members
+        await until(lambda: a.registry.agent(2) and a.registry.agent(3), "the sender knows both agents")
+        while len({*heard}) < 2:  # until it knows that both are members
+            await asyncio.sleep(0)
             with suppress(zmesh.UnknownAgent):
                 await (await sender.publish("alarms.fire", b"first", durable=True, sealed=True)).handled(PATIENCE_S)
         await b.leave_network()

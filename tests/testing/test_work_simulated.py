@@ -386,8 +386,8 @@ class Workplace:
         self.simulation = simulation
         self.policy = b""  # the first node applies it
         self.holders: list[str] = []  # of the singleton, one after the other
-        self.agents: Counter[tuple[str, str]] = Counter()  # by node and key: those that were made and not stopped
-        self.answering: set[bytes] = set()  # the nodes that answered the caller's last round
+        self.agents: Counter[str] = Counter()  # by node: those that were made and not stopped
+        self.answering: Counter[bytes] = Counter()  # by node: its answers in the caller's last round
 
     async def stay(self, place: Place) -> None:
         async with place.network as network:
@@ -403,15 +403,14 @@ class Workplace:
         agents = self.agents
 
         class Named:
-            def __init__(self, key: str, _state: object) -> None:
-                self.name = place.name, key
-                agents[self.name] += 1
+            def __init__(self, _key: str, _state: object) -> None:
+                agents[place.name] += 1
 
             def handle(self, _message: AgentMessage) -> bytes:
                 return place.name.encode()
 
             def stop(self) -> None:
-                agents[self.name] -= 1
+                agents[place.name] -= 1
 
         async def schedule() -> None:
             self.holders.append(place.name)
@@ -427,7 +426,7 @@ class Workplace:
             agents = await network.coordinator.keyed("named")
             while True:
                 with suppress(NetworkError):
-                    self.answering = {(await agents.request(f"key{number}")).payload for number in range(10)}
+                    self.answering = Counter([(await agents.request(f"key{key}")).payload for key in range(10)])
                 await asyncio.sleep(0.5)
 
     async def start(self, main: Callable[[Place], Coroutine[Any, Any, None]], *names: str) -> None:
@@ -436,11 +435,11 @@ class Workplace:
             await asyncio.sleep(3.0)
 
     async def until_answered_by(self, *names: bytes, within_s: float = 10.0) -> None:
-        await self.simulation.until(lambda: self.answering == set(names), within_s, f"{names} answer")
+        await self.simulation.until(lambda: set(self.answering) == set(names), within_s, f"{names} answer")
 
     def has_dropped_agents(self, name: str) -> bool:
-        """Whether a node has made an agent again without stopping it before, as after a lost lease."""
-        return any(node == name and made > 1 for (node, _), made in self.agents.items())
+        """Whether agents of a node have ended without being stopped, as with a lost lease."""
+        return self.agents[name] > self.answering[name.encode()]
 
 
 def play(scenario: Callable[[Workplace], Coroutine[Any, Any, None]]) -> Workplace:
@@ -461,7 +460,7 @@ async def return_to_the_store_first(mesh: Workplace) -> None:
     with mesh.simulation.rules(*between(["back"], ["steady"])):
         with mesh.simulation.partition("back"):
             await asyncio.sleep(TTL_S + 3.0)
-        assert (mesh.holders, mesh.answering) == (["back", "steady"], {b"steady"})
+        assert (mesh.holders, set(mesh.answering)) == (["back", "steady"], {b"steady"})
         await asyncio.sleep(1.5)
     await asyncio.sleep(TTL_S)
     await mesh.until_answered_by(b"back", b"steady")
@@ -474,7 +473,8 @@ def test_a_node_that_returns_takes_no_work_from_one_that_it_still_takes_for_dead
 
 def test_it_would_if_it_trusted_its_view_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Partitions, "knows_the_dead", lambda _self: True)
-    assert len(play(return_to_the_store_first).holders) > 2
+    mesh = play(return_to_the_store_first)
+    assert (len(mesh.holders), mesh.has_dropped_agents("steady")) == (3, True)
 
 
 def policy_for(*hosts: str) -> bytes:

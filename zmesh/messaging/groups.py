@@ -270,7 +270,7 @@ class Groups:
             raise UsageError("this node has no keys to seal with")
         topic = await self._topic_to_read(from_agent, group)
         await topic.wait_for_room(len(payload))
-        readers = topic.readers()
+        readers = [name for name in topic.readers() if not self._runtime.sealer.revocation_of(name)]
         older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
         check_sealable(group, has_queues=self._queues.are_there(group), older=older)
         purpose = purpose_of_publication(from_agent, group)

@@ -38,6 +38,7 @@ from zmesh.wire.limits import ATTACHMENT_BYTES
 MS: Final = 1000
 SEEN_MS: Final = 3_600_000  # how often the journal notes that a member is still present
 PASSING_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
+ANNOUNCING_S: Final = 30.0  # for the record of a node to list an agent that it has reported as a member
 MAX_MEMBERS: Final = 10_000  # of one group or queue; each gets a copy
 
 
@@ -73,6 +74,8 @@ class Recipients:
         self._absence_s = absence_s
         self._members: dict[tuple[str, str], dict[int, Membership]] = {}  # by group or pattern, and queue or ""
         self._matching: dict[str, list[tuple[str, str]]] = {}  # a cache: the keys of ``_members`` that match a group
+        # by agent id: the node of a member that the registry does not list yet, and until when to wait for that
+        self._unlisted: dict[int, tuple[str, float]] = {}
         self._is_loaded = False
         self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}  # by node: the link it was asked over, and its answer
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
@@ -155,18 +158,20 @@ class Recipients:
         return receipt
 
     def _sealed(self, from_agent: int, group: str, copies: Iterable[Copy], data: bytes) -> Iterator[tuple[Copy, bytes]]:
-        """Each copy, sealed for its member's node. If that node's key is no longer known, the copy counts as lost."""
+        """Each copy, sealed for its member's node. It counts as lost if that node is forgotten or revoked."""
         if (sealer := self._runtime.sealer) is None:
             raise UsageError("this node has no keys to seal with")
         for copy in copies:
             to_agent = copy.to_agent
-            node_id = self.home_of(to_agent) or self._registry._last_home_of(to_agent)
-            if node_id is None:
-                detail = f"nothing can be sealed for this member of group {group!r}: its node is no longer known"
-                lose = self._runtime.losses.note_durable
-                lose(LossCause.UNKNOWN_AGENT, group, from_agent=from_agent, to_agent=to_agent, detail=detail)
-            else:
+            try:
+                node_id = self._node_of_member(to_agent) or self._registry._last_home_of(to_agent)
+                if node_id is None:
+                    raise UsageError(f"nothing can be sealed for agent {to_agent}: its node is no longer known")
                 sealed = sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
+            except UsageError as error:
+                lose = self._runtime.losses.note_durable
+                lose(LossCause.UNKNOWN_AGENT, group, from_agent=from_agent, to_agent=to_agent, detail=str(error))
+            else:
                 yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit of a durable message")
 
     def _knows_members(self, node_id: str) -> bool:
@@ -254,10 +259,16 @@ class Recipients:
                 if age_ms > SEEN_MS:
                     self._put(key, Membership(agent_id, now_ms, member.is_lasting))
             elif age_ms > self._absence_s * MS + SEEN_MS or (
-                reachability is Reachability.ABSENT and not member.is_lasting  # one that is cut off may return
+                not member.is_lasting and self._node_of_member(agent_id) is None  # one that is cut off may return
             ):
                 self._remove(key, agent_id)
         return self._members.get(key, {})
+
+    def _node_of_member(self, agent_id: int) -> str | None:
+        """A member is reported over the link, which can be quicker than the gossip that announces the agent."""
+        node_id, until = self._unlisted.get(agent_id, (None, 0.0))
+        is_awaited = node_id is not None and self._runtime.clock() < until and self.is_there(node_id)
+        return self.home_of(agent_id) or (node_id if is_awaited else None)
 
     def _update_members(self, told: Iterable[ReportedMember]) -> None:
         now_ms = self._runtime.wall_ms()
@@ -314,7 +325,11 @@ class Recipients:
         node_id = outbox.origin.node_id
         if node_id not in self._asked:
             return
-        may = self._runtime.access.may
+        now, may = self._runtime.clock(), self._runtime.access.may
+        self._unlisted = {agent_id: told for agent_id, told in self._unlisted.items() if now < told[1]}
+        for one in note.members:
+            if one.is_there and len(self._unlisted) < MAX_MEMBERS and self._registry.home_of(one.agent_id) is None:
+                self._unlisted.setdefault(one.agent_id, (node_id, now + ANNOUNCING_S))
         self._update_members(
             one
             for one in note.members

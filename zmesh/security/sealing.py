@@ -77,8 +77,10 @@ class Sealer:
         verifier: Verifier,
         certificate_of: Callable[[str], bytes | None],
         now_ms: Callable[[], int],
+        revocation_of: Callable[[str], str] = lambda node_id: "",
     ) -> None:
-        """``certificate_of`` returns the certificate of a member of the mesh."""
+        """``certificate_of`` returns the certificate of a node, and ``revocation_of`` why it was revoked, if it was."""
+        self.revocation_of = revocation_of
         self._identity = identity
         self._verifier = verifier
         self._certificate_of = certificate_of
@@ -87,7 +89,7 @@ class Sealer:
     def seal(self, data: bytes, readers: object, purpose: str) -> bytes:
         """Encrypt data for these nodes. This one can read it later only if it is one of them.
 
-        Raises ``UsageError`` for a node that is no member now, since its key is not known.
+        Raises ``UsageError`` for a node whose key is not known, or was revoked.
         """
         identity = self._identity()
         if not identity.signing_seed:
@@ -116,6 +118,8 @@ class Sealer:
                 f"nothing can be sealed for {node_id!r}: no node of that name is known here now. If this node has just "
                 "joined, await network.wait_for_news() first"
             )
+        if reason := self.revocation_of(node_id):
+            raise UsageError(f"nothing can be sealed for {node_id!r}: {reason}")
         try:
             verified = self._verifier.verify(certificate, self._now_ms())
         except CertificateRefused as refusal:
