@@ -80,7 +80,10 @@ async def test_once_for_an_agent_however_many_of_its_patterns_match(home: Path) 
 
 
 @in_loop
-async def test_nothing_is_missed_from_the_first_message_of_a_name_on(home: Path) -> None:
+async def test_nothing_is_missed_from_the_first_message_of_a_name_on(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)  # three nodes share a loop, on any machine
     async with Mesh(home) as mesh:
         nodes = [await mesh.node(name) for name in "abc"]
         ears = [await member(node, 10 + n, "rooms.>") for n, node in enumerate(nodes)]
