@@ -260,6 +260,8 @@ class TopicPublisher:
 
 GAP_WAIT_S: Final = 0.05  # the data plane may overtake the publish socket, so only a gap that lasts this long is real
 REPAIR_WAIT_S: Final = 0.5  # between two requests for the same repair
+# The wait doubles up to this while a repair is on its way: each request makes a busy publisher send everything again.
+REPAIR_WAIT_MAX_S: Final = 2.0
 POSITION_DELAY_S: Final = 0.002
 POSITION_SHARE: Final = 16  # the position is reported at once after this part of the window
 ROOM_WINDOWS: Final = 2  # a publisher that waits for this node never fills more than one and a half
@@ -299,6 +301,8 @@ class TopicSubscriber(Generic[T]):
         "_parked_bytes",
         "_position_at",
         "_repair_at",
+        "_repair_end",
+        "_repair_wait_s",
         "_unreported_bytes",
         "_window",
         "expected",
@@ -316,6 +320,8 @@ class TopicSubscriber(Generic[T]):
         self._parked: dict[int, tuple[int, int, T]] = {}  # frames after a gap, by first number
         self._parked_bytes = 0
         self._repair_at: float | None = None
+        self._repair_end = 0  # ``known_end`` at the last request
+        self._repair_wait_s = REPAIR_WAIT_S
         self._position_at: float | None = None
         self._unreported_bytes = 0
 
@@ -375,7 +381,9 @@ class TopicSubscriber(Generic[T]):
         if self.expected is None:
             return []
         if self._repair_at is not None and now >= self._repair_at and not self._has_no_room:
-            self._repair_at = now + REPAIR_WAIT_S
+            is_repeated = self.expected < self._repair_end
+            self._repair_wait_s = min(2 * self._repair_wait_s, REPAIR_WAIT_MAX_S) if is_repeated else REPAIR_WAIT_S
+            self._repair_at, self._repair_end = now + self._repair_wait_s, self.known_end
             return [TellPublisher(self.expected, repair=True)]
         # No position is reported while handlers hold half of the window, so that the publisher waits: this is the
         # backpressure.

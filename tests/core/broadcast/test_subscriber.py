@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from zmesh.core.broadcast import MAX_PARKED_FRAMES, Deliver, Lost, TellPublisher, TopicSubscriber
@@ -101,7 +103,7 @@ def test_a_parked_frame_that_overlaps_is_dropped(started: TopicSubscriber[str]) 
     assert started.receive_gone(1.0, 9) == [Lost(2)]
 
 
-def test_a_gap_that_lasts_50_ms_is_asked_for_and_again_every_500(started: TopicSubscriber[str]) -> None:
+def test_a_gap_that_lasts_50_ms_is_asked_for_and_again_after_500(started: TopicSubscriber[str]) -> None:
     started.receive(10.0, 4, 1, 1, "four")
     asked = []
     while len(asked) < 3:
@@ -109,7 +111,7 @@ def test_a_gap_that_lasts_50_ms_is_asked_for_and_again_every_500(started: TopicS
         assert at is not None
         asked += [(round(at, 3), effect) for effect in started.handle_timeout(at)]
     repair = TellPublisher(2, repair=True)
-    assert asked == [(10.05, repair), (10.55, repair), (11.05, repair)]
+    assert asked == [(10.05, repair), (10.55, repair), (11.55, repair)]
 
 
 def test_a_gap_that_closes_by_itself_is_not_asked_for(started: TopicSubscriber[str]) -> None:
@@ -210,3 +212,20 @@ def test_bytes_held_by_many_handlers_count_once(started: TopicSubscriber[str]) -
     started.held_bytes = 2 * WINDOW
     started.handlers = 3
     assert started.receive(2.0, 2, 1, 1, "two") == [Deliver("two")]
+
+
+def test_a_repair_that_is_slow_to_arrive_is_asked_for_less_and_less_often() -> None:
+    """Each request makes the publisher send all frames again, which keeps a busy one from catching up."""
+    subscriber: TopicSubscriber[str] = TopicSubscriber(1000)
+    subscriber.receive_subscribed(0.0, 1)
+
+    def requests_after(now: float, end: int) -> list[float]:
+        subscriber.receive_position(now, end)
+        asked: list[float] = []
+        while len(asked) < 5 and (at := subscriber.next_deadline()) is not None:
+            asked += [at for effect in subscriber.handle_timeout(at) if effect.repair]
+        return [later - earlier for earlier, later in pairwise(asked)]
+
+    assert requests_after(0.0, 3) == pytest.approx([0.5, 1.0, 2.0, 2.0])
+    subscriber.receive(10.0, 1, 2, 10, "frame")
+    assert requests_after(10.0, 5)[0] == pytest.approx(0.5)
