@@ -297,7 +297,7 @@ class Coordination:
         return False
 
     async def _review_when_healed(self) -> None:
-        while not self._partitions.knows_the_dead():  # noqa: ASYNC110  # the time of that moves while the cut lasts
+        while not self._partitions.knows_the_dead():  # noqa: ASYNC110  # no event marks the end of the healing
             await asyncio.sleep(REVIEW_S)
         self._is_healing = False
         self._nodes_changed()
