@@ -10,6 +10,7 @@ import itertools
 import os
 import shutil
 import subprocess
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -23,11 +24,21 @@ _numbers = itertools.count()
 _IP = shutil.which("ip", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
 
 
-def _ip(*arguments: str) -> None:
+def _ip(*arguments: str) -> str:
     assert _IP is not None
     done = subprocess.run([_IP, *arguments], capture_output=True, text=True, timeout=30)
     if done.returncode != 0:
         raise RuntimeError(f"ip {' '.join(arguments)}: {done.stderr.strip()}")
+    return done.stdout
+
+
+def _wait_until_running(namespace: str, link: str) -> None:
+    """The kernel notes some time after ``ip link set up`` that a link is connected, and drops its packets till then."""
+    deadline = time.monotonic() + 30.0
+    while " state UP " not in (state := _ip("-n", namespace, "link", "show", link)):
+        if time.monotonic() > deadline:
+            raise RuntimeError(f"the link has not come up: {state}")
+        time.sleep(0.01)
 
 
 class Machine:
@@ -94,6 +105,8 @@ class Machine:
             self.run_ip("addr", "replace", f"{self.ipv4}/24", "dev", self.LINK)
         if self.ipv6:
             self.run_ip("addr", "replace", f"{self.ipv6}/64", "dev", self.LINK, "nodad")
+        _wait_until_running(self.name, self.LINK)
+        _wait_until_running(self._bridge, "bridge0")
 
 
 MachineFactory = Callable[..., list[Machine]]

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import Callable, Coroutine
 from typing import Any, Self
 
 import pytest
 import uvloop
-from zeroconf import IPVersion
+from zeroconf import DNSOutgoing, DNSService, IPVersion, Zeroconf
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
+from tests.integration.meshes import until
 from zmesh.discovery import addresses, mdns
 from zmesh.discovery.addresses import Announcement, DiscoveredNode, machine_id
 from zmesh.discovery.mdns import SERVICE_TYPE, MdnsDiscovery
@@ -97,6 +99,27 @@ def test_a_node_of_another_mesh_is_nearby_and_its_door_opens_and_closes() -> Non
                 assert (await asyncio.wait_for(first.nearby.get(), PATIENCE_S)).door == port
             assert first.found.empty()
 
+    _run(main())
+
+
+def test_an_announcement_is_not_repeated_once_it_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each is sent three times in half a second. Others would take a late one for the present state."""
+    doors: list[bytes] = []
+    send = Zeroconf.async_send
+
+    def noting(self: Zeroconf, packet: DNSOutgoing, *arguments: Any, **options: Any) -> None:
+        if any(isinstance(record, DNSService) and record.ttl for record, _ in packet.answers):
+            doors.extend(re.findall(rb"door=(\d+)", b"".join(packet.packets())))
+        send(self, packet, *arguments, **options)
+
+    async def main() -> None:
+        async with Node("first") as first:
+            await until(lambda: doors, "it is announced")
+            await first.discovery.update_pairing_port(7654)
+            await until(lambda: doors.count(b"7654") >= 3, "the change is announced")
+            assert doors == sorted(doors)
+
+    monkeypatch.setattr(Zeroconf, "async_send", noting)
     _run(main())
 
 

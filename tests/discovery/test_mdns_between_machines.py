@@ -109,12 +109,8 @@ def announcing(
 def test_two_machines_find_each_other_on_both_address_families(namespaces: MachineFactory) -> None:
     left, right = namespaces(2)
     with announcing(left, "left", port=7650) as first, announcing(right, "right", port=7700) as second:
-        ours = first.expect("found", source="mDNS: right")
-        theirs = second.expect("found", source="mDNS: left")
-        assert ours["hosts"] == [right.ipv4, right.ipv6]
-        assert ours["port"] == 7700
-        assert theirs["hosts"] == [left.ipv4, left.ipv6]
-        assert theirs["port"] == 7650
+        assert first.expect("found", source="mDNS: right", hosts=[right.ipv4, right.ipv6])["port"] == 7700
+        assert second.expect("found", source="mDNS: left", hosts=[left.ipv4, left.ipv6])["port"] == 7650
         assert first.finish() == 0
         assert second.finish() == 0
         machines = {event["machine"] for event in first.seen + second.seen if event["event"] == "started"}
@@ -159,7 +155,7 @@ def test_a_killed_node_is_reported_again_when_it_restarts(namespaces: MachineFac
 def test_a_node_that_moves_is_reported_at_its_new_address(namespaces: MachineFactory) -> None:
     left, right = namespaces(2)
     with announcing(left, "left") as first, announcing(right, "right") as second:
-        first.expect("found", source="mDNS: right")
+        first.expect("found", source="mDNS: right", hosts=[right.ipv4, right.ipv6])
         right.run_ip("addr", "del", f"{right.ipv4}/24", "dev", Machine.LINK)
         right.run_ip("addr", "add", "10.97.0.200/24", "dev", Machine.LINK)
         second.order("hosts")
@@ -178,8 +174,8 @@ def test_a_machine_plugged_in_later_is_found(namespaces: MachineFactory, keeps_a
         second.expect("started")
         right.link_up()
         second.order("hosts")
-        assert first.expect("found", source="mDNS: right")["hosts"] == [right.ipv4, right.ipv6]
-        assert second.expect("found", source="mDNS: left")["hosts"] == [left.ipv4, left.ipv6]
+        first.expect("found", source="mDNS: right", hosts=[right.ipv4, right.ipv6])
+        second.expect("found", source="mDNS: left", hosts=[left.ipv4, left.ipv6])
 
 
 def test_nodes_find_each_other_after_a_distant_link_is_repaired(namespaces: MachineFactory) -> None:

@@ -95,6 +95,7 @@ class MdnsDiscovery:
         self._announcements = AnnouncementTracker(mesh_id, node_id, "mDNS", found, nearby, gone)
         self._resolving: set[str] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._announcing: asyncio.Task[Any] | None = None
         self._asking: asyncio.Task[Any] | None = None
         self._changing = asyncio.Lock()  # ``start``, ``update_hosts`` and ``stop`` exclude one another
         self._state = "not started"
@@ -154,7 +155,7 @@ class MdnsDiscovery:
         await self._zeroconf.zeroconf.async_wait_for_start()
         self._check_senders()
         # The name contains a hash of mesh and node, so checking first whether it is taken would only cost 0.7 s.
-        self._spawn(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
+        self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
         self._spawn(self._watch_alone())
         self._ask_anew(ASK_AGAIN_S)
@@ -166,7 +167,7 @@ class MdnsDiscovery:
         interfaces = self._interfaces()
         self._info = self._describe()
         # Update first: opening sockets for new interfaces announces the present registration on all interfaces.
-        self._spawn(await self._zeroconf.async_update_service(self._info))
+        self._announce(await self._zeroconf.async_update_service(self._info))
         await self._zeroconf.async_update_interfaces(interfaces, _ip_version(interfaces))
         self._check_senders()
         self._state = f"announcing on {', '.join(interfaces)}"
@@ -231,6 +232,12 @@ class MdnsDiscovery:
             await asyncio.sleep(REVIEW_INTERVAL_S)
             if not self._is_alone():
                 await self.update_pairing_port(self._door)
+
+    def _announce(self, repetitions: Awaitable[Any]) -> None:
+        """Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile."""
+        if self._announcing is not None:
+            self._announcing.cancel()
+        self._announcing = self._spawn(repetitions)
 
     def _ask_anew(self, pause_s: float) -> None:
         """Query other nodes, after this pause and then after growing ones."""
