@@ -34,6 +34,7 @@ class Busy:
 
     def tell(self) -> None:
         self.commit()
+        self.journal.run(lambda connection: None)  # a group's results are handed over after it has been settled
         calls, self._calls = self._calls, []
         for function, group in calls:
             function(*group)

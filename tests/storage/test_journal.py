@@ -346,21 +346,22 @@ def test_a_task_that_may_wait_is_done_before_the_journal_closes(
         assert notes(journal) == ["late"]
 
 
-def fill_and_empty(journal: Journal) -> None:
-    """Store 16 MiB, and one message behind them that stays."""
-    outbox = OutboxTable(journal)
+def fill_and_empty(journal: Journal) -> int:
+    """Store 16 MiB, and one message behind them that stays. Returns the file's size right after the deletion."""
+    outbox, sizes = OutboxTable(journal), list[int]()
     doomed = [outgoing(number, size=1024 * 1024) for number in range(1, 17)]
     outbox.append([*doomed, outgoing(17)])
     settle(journal)
-    outbox.delete(doomed)
+    outbox.delete(doomed, lambda value, error: sizes.append(journal.path.stat().st_size))
     settle(journal)
+    return sizes[0]
 
 
-def test_the_disk_is_given_back_when_nothing_is_written(tmp_path: Path) -> None:
+def test_the_disk_is_given_back_when_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journals, "REST_S", 0.01)
     path = tmp_path / "j"
     with opened(path) as journal:
-        fill_and_empty(journal)
-        assert path.stat().st_size > 16 * 1024 * 1024
+        assert fill_and_empty(journal) > 16 * 1024 * 1024
         until(lambda: path.stat().st_size < 5 * 1024 * 1024)
         assert numbers_of(journal) == [17]
     with opened(path) as journal:
