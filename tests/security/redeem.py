@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from tests.security.makers import ADDRESSES, HOUR_MS, NOW
 from zmesh.errors import InvitationError
-from zmesh.security import Keystore, NodeKeys, make_request, open_answer, parse_join_string
-from zmesh.security.certificates import decode_chain
+from zmesh.security import Keystore, NodeKeys, certificates, make_request, open_answer, parse_join_string
+from zmesh.security.certificates import AuthorityStore, decode_chain
+
+PATIENCE_S = 50.0  # for the ledger's lock: it has no queue, so the others may do all their work first
 
 
 def redeem(keystore: Keystore, join_string: str, name: str) -> None:
@@ -42,6 +45,7 @@ def enrol(keystore: Keystore, count: str, name: str) -> None:
 
 if __name__ == "__main__":
     action, home, *arguments = sys.argv[1:]
+    certificates.AuthorityStore = partial(AuthorityStore, lock_timeout_s=PATIENCE_S)
     print("ready", flush=True)
     sys.stdin.readline()
     actions: dict[str, Callable[..., None]] = {"redeem": redeem, "invite": invite, "enrol": enrol}

@@ -8,6 +8,7 @@ import os
 import resource
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -93,6 +94,7 @@ def test_the_holder_hash_covers_both_keys() -> None:
 
 
 ROOT = Path(__file__).parents[2]
+PATIENCE_S = 60.0  # the bound of a test that has failed
 
 
 def test_what_was_written_is_read_back(tmp_path: Path) -> None:
@@ -146,14 +148,14 @@ def test_a_reader_never_sees_half_a_file_even_if_the_writer_is_killed(tmp_path: 
     with subprocess.Popen([sys.executable, "-c", code, str(path)], cwd=ROOT, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"up\n"
-        seen = set()
-        for _ in range(10_000):
-            key = load(path, AuthorityFile)
-            assert key is not None
-            seen.add(len(key.signing_seed))
-            if len(seen) == 2:
-                break
-        process.kill()
+        seen, deadline = set[int](), time.monotonic() + PATIENCE_S
+        try:
+            while len(seen) < 2 and time.monotonic() < deadline:
+                key = load(path, AuthorityFile)
+                assert key is not None
+                seen.add(len(key.signing_seed))
+        finally:
+            process.kill()
     assert seen == {1, 100_000}
     assert load(path, AuthorityFile) is not None
 
