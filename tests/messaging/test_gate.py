@@ -80,20 +80,20 @@ class Bench:
         return await held
 
     async def reviewed(self) -> None:
-        """Wait until the gate has looked at what waits."""
+        """Let the gate look at what waits. It does so at no other time."""
         seen = asyncio.Event()
         self.runtime.call_each_tick(lambda now: seen.set())
+        self.runtime.start()
         await seen.wait()
+        await self.runtime.close()
 
 
 def run(steps: Callable[[Bench], Awaitable[None]]) -> None:
     async def bench() -> None:
         made = Bench()
-        made.runtime.start()
         async with asyncio.timeout(30):
             await steps(made)
         await made.starter.close(None)
-        await made.runtime.close()
 
     asyncio.run(bench())
 
