@@ -8,7 +8,7 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.integration.meshes import in_loop
+from tests.integration.meshes import PATIENCE_S, in_loop
 from zmesh.core.strong import Get, KeyValue, KeyValueStore, Put, Txn
 from zmesh.errors import MinorityPartition
 from zmesh.state.strong import client as module
@@ -26,7 +26,8 @@ async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
         assert isinstance(message, SubmitCommands)
         asked.append(node_id)
         if node_id == "a" and len(asked) > 1:
-            return  # it is dead
+            request.future.set_exception(TimeoutError("it waits for the dead"))
+            return
         knows = node_id == "a" or len(asked) > answers + 1
         answer = CommandResults(message.ticket, [b"done"]) if knows else NotLeader(message.ticket, "a", ["a", "b", "c"])
         loop.call_soon(requests.receive, node_id, answer)
@@ -37,9 +38,7 @@ async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
         request = requests.submit(SubmitCommands, b"command", 5.0)
         if asked:
             requests.node_lost("a")
-            assert await asyncio.wait_for(request.future, 1.0) == b"done"
-        else:
-            assert await request.future == b"done"
+        assert await asyncio.wait_for(request.future, PATIENCE_S) == b"done"
     return asked
 
 
@@ -53,7 +52,7 @@ def test_who_has_just_been_lost_is_not_asked_although_others_say_that_it_leads()
 @pytest.mark.parametrize("rule", ["DOUBTED_S", "LISTED_S"])
 def test_without_either_rule_the_command_waits_for_the_dead(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, rule, 0.0)
-    with pytest.raises(TimeoutError):
+    with pytest.raises(TimeoutError, match="waits for the dead"):
         asyncio.run(_asked_when_the_leader_is_lost(3))
 
 

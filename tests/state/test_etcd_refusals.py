@@ -9,7 +9,7 @@ from contextlib import aclosing
 import pytest
 from aiohttp import web
 
-from tests.integration.meshes import PATIENCE_S, in_loop, until
+from tests.integration.meshes import PATIENCE_S, in_loop, run, until
 from zmesh import etcd
 from zmesh.config import parse_etcd_address
 from zmesh.core.strong import Get
@@ -18,6 +18,12 @@ from zmesh.etcd import MemberUnavailable, failure_of
 from zmesh.state.etcd import EtcdStore
 
 ENDED = '"code":16,"message":"etcdserver: invalid auth token"'
+
+
+@pytest.fixture(autouse=True)
+def _no_request_is_repeated_for_being_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The servers here count their requests."""
+    monkeypatch.setattr(etcd, "ATTEMPT_S", PATIENCE_S)
 
 
 @pytest.mark.parametrize(
@@ -45,7 +51,7 @@ def test_a_refusal_is_told_as_what_it_is_in_the_form_of_each_version(answer: str
 @in_loop
 async def test_a_lease_is_held_where_renewals_take_a_token_and_it_ends(status: int, answer: str) -> None:
     """As from etcd 3.4.45, 3.5.30 and 3.6.9 on."""
-    tokens, numbers = 0, iter((7, 8))
+    now, tokens, numbers = 0.0, 0, iter((7, 8))
 
     async def authenticate(_request: web.Request) -> web.Response:
         nonlocal tokens
@@ -61,20 +67,22 @@ async def test_a_lease_is_held_where_renewals_take_a_token_and_it_ends(status: i
         return web.Response(text='{"result":{"ID":"7","TTL":"5"}}\n{"result":{"ID":"8","TTL":"5"}}\n')
 
     async def hold(store: EtcdStore) -> None:
+        nonlocal now
         lost = asyncio.Event()
         leases = [await store.grant(1.0, PATIENCE_S, lost.set) for _ in range(2)]
-        ends_at = leases[1].ends_at
-        async with asyncio.timeout(PATIENCE_S):
-            while leases[1].ends_at == ends_at:
-                assert not lost.is_set()
-                await asyncio.sleep(0)
+        ends_at, now = leases[1].ends_at, leases[1].renew_at
+        await until(lambda: lost.is_set() or leases[1].ends_at > ends_at, "it is renewed")
+        assert not lost.is_set()
 
-    await _served({"/v3/auth/authenticate": authenticate, "/v3/lease/grant": grant, "/v3/lease/keepalive": renew}, hold)
+    answers = {"/v3/auth/authenticate": authenticate, "/v3/lease/grant": grant, "/v3/lease/keepalive": renew}
+    await _served(answers, hold, lambda: now)
     assert tokens == 2
 
 
 async def _served(
-    answers: dict[str, Callable[[web.Request], Awaitable[web.Response]]], use: Callable[[EtcdStore], Awaitable[None]]
+    answers: dict[str, Callable[[web.Request], Awaitable[web.Response]]],
+    use: Callable[[EtcdStore], Awaitable[None]],
+    clock: Callable[[], float] | None = None,
 ) -> None:
     application = web.Application()
     application.add_routes([web.post(path, answer) for path, answer in answers.items()])
@@ -85,7 +93,7 @@ async def _served(
         await site.start()
         port = runner.addresses[0][1]
         address = parse_etcd_address(f"etcd://mesh:secret@127.0.0.1:{port}")
-        store = EtcdStore(address, "mesh", asyncio.get_running_loop().time)
+        store = EtcdStore(address, "mesh", clock or asyncio.get_running_loop().time)
         try:
             await use(store)
         finally:
@@ -94,19 +102,26 @@ async def _served(
         await runner.cleanup()
 
 
-@in_loop
-async def test_a_token_that_is_never_accepted_ends_with_the_words_of_etcd() -> None:
+def test_a_token_that_is_never_accepted_ends_with_the_words_of_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
+    refused = 0
+
     async def authenticate(_request: web.Request) -> web.Response:
         return web.json_response({"token": "x"})
 
     async def refuse(_request: web.Request) -> web.Response:
+        nonlocal refused
+        refused += 1
+        if refused == 3:  # the caller's time is over
+            loop = asyncio.get_running_loop()
+            time = loop.time
+            monkeypatch.setattr(loop, "time", lambda: time() + PATIENCE_S)
         return web.Response(status=401, text=f"{{{ENDED}}}")
 
     async def read(store: EtcdStore) -> None:
         with pytest.raises(MinorityPartition, match="invalid auth token: give all nodes etcd's present user"):
-            await store.value("k", 0.2)
+            await store.value("k", PATIENCE_S)
 
-    await _served({"/v3/auth/authenticate": authenticate, "/v3/kv/txn": refuse}, read)
+    run(_served({"/v3/auth/authenticate": authenticate, "/v3/kv/txn": refuse}, read), "asyncio")
 
 
 @in_loop
