@@ -22,6 +22,8 @@ PATIENCE_S = 60.0  # the bound of a test that has failed
 def home(tmp_path: Path) -> Path:
     with tarfile.open(ARCHIVE) as archive:
         archive.extractall(tmp_path, filter="tar")  # keeps the modes, which keys must have
+    assert Keystore(tmp_path, MESH).remembered() == ("tcp://127.0.0.1:30975",)
+    (tmp_path / MESH / "nodes" / "lamp" / "addresses").unlink()  # it would be dialled, and anybody may have that port
     return tmp_path
 
 
@@ -35,7 +37,7 @@ async def stored_in(home: Path) -> dict[str, object]:
     async with zmesh.AgentNetwork(config(home, "desk")) as desk:
         state = desk.state
         found = {key: await state.contents(key) for key in await state.keys()}
-        found["strong"] = await state.strong("strong").get()
+        found["strong"] = await state.strong("strong", timeout_s=PATIENCE_S).get()
         found["dead letters"] = [(letter.to_agent, letter.error) for letter in await desk.dead_letters()]
         found["a waiting agent's"] = await received(await desk.register_agent(ABSENT_AGENT))
         lamp = zmesh.AgentNetwork(config(home, "lamp"))
