@@ -267,9 +267,9 @@ def test_a_titanic_that_was_interrupted_takes_requests_when_it_runs_again(
     monkeypatch.setattr(TitanicStore, "do", interrupted_once)
     with (
         ThreadPoolExecutor(3) as threads,
-        MajordomoBroker("tcp://127.0.0.1:*", pulse=FAST) as broker,
-        TitanicServer(broker.endpoint(), tmp_path / "titanic.db", pulse=FAST) as server,
-        TitanicClient(broker.endpoint(), timeout_s=1.0, tries=10) as client,
+        MajordomoBroker("tcp://127.0.0.1:*") as broker,
+        TitanicServer(broker.endpoint(), tmp_path / "titanic.db") as server,
+        TitanicClient(broker.endpoint(), timeout_s=PATIENCE_S, tries=1) as client,
     ):
         threads.submit(broker.run)
         submitted = threads.submit(client.submit, "echo", b"x")

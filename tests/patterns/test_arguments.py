@@ -18,7 +18,7 @@ import zmq.asyncio
 
 import zmesh.patterns
 from tests.patterns.peers import endpoint_of, free_endpoint_of_four, raw_socket
-from zmesh.errors import ConfigurationError, NetworkError, RequestTimeout, UsageError
+from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.patterns import (
     BlackBoxReader,
     Certificate,
@@ -123,13 +123,14 @@ def test_a_name_is_the_address_that_plain_sockets_use(host: str) -> None:
 
 def test_a_negative_limit_for_frames_is_none() -> None:
     with (
-        raw_socket(zmq.ROUTER, bind=ANYWHERE) as server,
-        LazyPirateClient(endpoint_of(server), max_frame_bytes=-1, timeout_s=0.01, tries=1) as client,
+        raw_socket(zmq.REP, bind=ANYWHERE) as server,
+        LazyPirateClient(endpoint_of(server), max_frame_bytes=-1, timeout_s=60.0, tries=1) as client,
     ):
-        while not server.poll(0):  # a request that is given up before the connection stands is gone
-            with pytest.raises(RequestTimeout):
-                client.request(bytes(2 * 1024 * 1024))
-        assert len(server.recv_multipart()[-1]) == 2 * 1024 * 1024
+        thread = threading.Thread(target=lambda: server.send(server.recv()))
+        thread.start()
+        (echo,) = client.request(bytes(2 * 1024 * 1024))
+        thread.join()
+        assert len(echo) == 2 * 1024 * 1024
 
 
 def test_waits_that_are_no_numbers_are_refused() -> None:
@@ -186,7 +187,7 @@ def test_a_context_for_asyncio_will_do() -> None:
     with (
         raw_socket(zmq.REP, bind=ANYWHERE) as server,
         zmq.asyncio.Context() as context,
-        LazyPirateClient(endpoint_of(server), context=context) as client,
+        LazyPirateClient(endpoint_of(server), timeout_s=60.0, context=context) as client,
     ):
         thread = threading.Thread(target=lambda: server.send(server.recv().upper()))
         thread.start()

@@ -212,8 +212,8 @@ def test_many_tasks_share_an_asyncio_client() -> None:
                 serving = asyncio.create_task(one.serve(shout))
                 async with AsyncBinaryStarClient([peer, endpoint], timeout_s=0.3, tries=100) as client:
                     answers = await asyncio.gather(*(client.request(b"a%d" % number) for number in range(50)))
+                    assert one.is_active
                 assert answers == [[b"A%d" % number] for number in range(50)]
-                assert one.is_active
                 serving.cancel()
 
     asyncio.run(main())

@@ -39,14 +39,17 @@ def test_workers_get_their_topics_in_order_while_one_is_absent() -> None:
         thread.start()
         try:
             assert publisher.recv() == b"\1"
+            probes = 0
             while not worker.poll(10):
-                publisher.send_multipart([FOR_1, b"until it is connected"])
+                if reader.dropped()["worker 1"] == probes:  # one at a time, so that they cannot fill the queue
+                    publisher.send_multipart([FOR_1, b"until it is connected"])
+                    probes += 1
+            worker.recv_multipart()
             for number in range(1000):
                 publisher.send_multipart([FOR_0, b"nobody is there"])
                 publisher.send_multipart([FOR_1, b"%d" % number])
-                while worker.recv_multipart() != [FOR_1, b"%d" % number]:
-                    assert not number  # only before the first
+                assert worker.recv_multipart() == [FOR_1, b"%d" % number]
         finally:
             reader.stop()
             thread.join()
-        assert reader.dropped() == {"worker 0": 1000, "worker 1": reader.dropped()["worker 1"]}
+        assert reader.dropped() == {"worker 0": 1000, "worker 1": probes - 1}

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import select
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -16,7 +18,7 @@ import pytest
 import zmq
 
 from tests.patterns.cable import cable
-from tests.patterns.peers import end, free_endpoint_of_four, raw_socket, start
+from tests.patterns.peers import PATIENCE_MS, end, free_endpoint_of_four, raw_socket, start
 from tests.patterns.simulated import PatternProcess
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer, Pulse
@@ -254,7 +256,7 @@ def test_a_server_that_only_knows_the_specification_is_understood() -> None:
     endpoint = free_endpoint_of_four()
 
     async def play(snapshots: Any, publisher: Any, collector: Any) -> None:
-        async with AsyncCloneClient([endpoint], timeout_s=20.0) as client:
+        async with AsyncCloneClient([endpoint], pulse=Pulse(silence_s=60.0), timeout_s=20.0) as client:
             getting = asyncio.create_task(client.get(b"k"))
             routing_id, *wanted = await asyncio.to_thread(snapshots.recv_multipart)
             assert wanted == [b"ICANHAZ?", b""]
@@ -264,13 +266,15 @@ def test_a_server_that_only_knows_the_specification_is_understood() -> None:
             setting = asyncio.create_task(client.set(b"k", b"w", lifetime_s=30))
             key, _, uuid, properties, value = await asyncio.to_thread(collector.recv_multipart)
             assert (key, len(uuid), properties, value) == (b"k", 16, b"ttl=30\n", b"w")
+            while await asyncio.to_thread(publisher.recv) != b"\1":
+                """Wait until the client has subscribed to all keys."""
             publisher.send_multipart([key, TWO, uuid, properties, value])
             await setting
             assert await client.items() == {b"k": b"w"}
 
     with (
         raw_socket(zmq.ROUTER, bind=endpoint) as snapshots,
-        raw_socket(zmq.PUB, bind=port_after(endpoint, 1)) as publisher,
+        raw_socket(zmq.XPUB, bind=port_after(endpoint, 1)) as publisher,
         raw_socket(zmq.SUB, bind=port_after(endpoint, 2)) as collector,
     ):
         collector.subscribe(b"")
@@ -294,8 +298,9 @@ def test_clients_share_a_map_and_receive_changes() -> None:
             await ann.set(b"/bird", b"y")
             seen = [await bob.receive() for _ in range(100)]
             assert seen == [Changed(b"/fish/%d" % number, b"x") for number in range(100)]
-            await bob.set(b"/fish/0", b"z", lifetime_s=0.05)
+            await bob.set(b"/fish/0", b"z", lifetime_s=600.0)
             assert await bob.receive() == Changed(b"/fish/0", b"z")
+            await bob.set(b"/fish/0", b"z", lifetime_s=0.05)
             assert await bob.receive() == Changed(b"/fish/0", None)
             await ann.delete(b"/bird")
             assert await ann.get(b"/bird") is None
@@ -383,6 +388,20 @@ with CloneServer(sys.argv[1], peer=sys.argv[2], is_primary=sys.argv[3] == "1", p
 """
 
 
+def _passive_with(keys: int, servers: list[subprocess.Popen[str]]) -> int:
+    """Wait until a server is passive and has copied so many keys. It is the primary if that has started late."""
+    said = {server.stdout.fileno(): b"\n" for server in servers if server.stdout is not None}
+    while True:
+        pipes, _, _ = select.select(list(said), [], [], 3 * PATIENCE_MS / 1000)
+        assert pipes, "no server has a complete copy"
+        for pipe in pipes:
+            more = os.read(pipe, 65536)
+            assert more, "a server has ended"
+            said[pipe] += more
+            if said[pipe].endswith(b"\n%d\n" % keys):
+                return list(said).index(pipe)
+
+
 def test_the_map_survives_when_the_two_servers_are_killed_in_turn() -> None:
     endpoints = [free_endpoint_of_four() for _ in range(2)]
 
@@ -397,15 +416,12 @@ def test_the_map_survives_when_the_two_servers_are_killed_in_turn() -> None:
                 for number in range(10):
                     wanted[b"%d/%d" % (life, number)] = b"x"
                     client.set(b"%d/%d" % (life, number), b"x")
-                stdout = servers[1 - life % 2].stdout
-                assert stdout is not None
-                while stdout.readline() != f"{len(wanted)}\n":
-                    """Wait until the passive server has a complete copy."""
-                end(servers[life % 2])
+                active = 1 - _passive_with(len(wanted), servers)
+                end(servers[active])
                 client.set(b"%d" % life, b"y")
                 wanted[b"%d" % life] = b"y"
                 assert client.items() == wanted
-                servers[life % 2] = launch(life % 2)
+                servers[active] = launch(active)
     finally:
         for process in servers:
             end(process)

@@ -301,9 +301,11 @@ def test_plain_sub_sockets_and_late_subscribers_are_served() -> None:
             assert late.receive(0.01) is None
         with raw_socket(zmq.SUB, connect=publisher.endpoint()) as plain:
             plain.subscribe(b"b")
-            while not plain.poll(10):
+            heard: list[bytes] = []
+            while not heard or heard[1][:1] == b"T":  # a heartbeat's tail may come before the first message
                 publisher.publish(b"b", b"3", b"4")
-            topic, header, *frames = plain.recv_multipart()
+                heard = plain.recv_multipart() if plain.poll(10) else []
+            topic, header, *frames = heard
             assert (topic, header[:1], frames) == (b"b", b"M", [b"3", b"4"])
 
 

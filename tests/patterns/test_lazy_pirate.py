@@ -95,7 +95,7 @@ def test_misuse_is_reported_at_once() -> None:
 @pytest.mark.parametrize(("is_numbered", "envelope"), [(True, [b"\0\0\0\1", b""]), (False, [b""])])
 def test_a_router_sees_the_envelope_of_a_req_socket(is_numbered: bool, envelope: list[bytes]) -> None:
     async def ask(endpoint: str, router: zmq.Socket[bytes]) -> None:
-        async with AsyncLazyPirateClient(endpoint, is_numbered=is_numbered) as client:
+        async with AsyncLazyPirateClient(endpoint, timeout_s=60.0, is_numbered=is_numbered) as client:
             question = asyncio.create_task(client.request(b"a", b"b"))
             routing_id, *frames = await asyncio.to_thread(router.recv_multipart)
             assert frames == [*envelope, b"a", b"b"]

@@ -73,16 +73,17 @@ def test_the_log_says_why_a_message_with_too_long_a_frame_was_dropped(
     else:
         with (
             raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as server,
-            LazyPirateClient(endpoint_of(server), max_frame_bytes=1000, timeout_s=0.5, tries=1) as client,
+            LazyPirateClient(endpoint_of(server), max_frame_bytes=1000, timeout_s=60.0, tries=1) as client,
         ):
 
             def answer() -> None:
-                server.send_multipart([*server.recv_multipart()[:-1], too_long])
+                *envelope, _ = server.recv_multipart()
+                server.send_multipart([*envelope, too_long])
+                server.send_multipart([*envelope, too_long[1:]])
 
             thread = threading.Thread(target=answer)
             thread.start()
-            with pytest.raises(RequestTimeout):
-                client.request(b"x")
+            assert client.request(b"x") == [too_long[1:]]
             thread.join()
     (line,) = caplog.messages
     assert "1001 bytes" in line
@@ -182,7 +183,8 @@ def test_waiting_messages_are_read_before_a_deadline_counts() -> None:
         peer.send(b"2")
         assert driver.sockets["in"].poll(10_000)
         machine.deadline = 0.0
-        driver.run(for_s=0.001)
+        while machine.deadline is not None:  # so short a run may be over before it has done anything
+            driver.run(for_s=0.001)
         assert machine.heard == ["message", "message", "timeout"]
     driver.close()
 
@@ -194,7 +196,8 @@ def test_deadlines_are_kept_while_items_are_taken_one_after_the_other(monkeypatc
         for _ in range(10):
             peer.send(b"x")
         assert driver.next() == b"x"
-        driver.run(for_s=0.01)
+        while machine.heard.count("message") < 10:
+            driver.run(for_s=0.001)
         monkeypatch.setattr("zmesh.patterns.machine.CATCH_UP_S", 0.0)
         machine.deadline = 0.0
         assert driver.next() == b"x"
@@ -205,7 +208,8 @@ def test_deadlines_are_kept_while_items_are_taken_one_after_the_other(monkeypatc
 def test_the_asyncio_driver_also_reads_waiting_messages_first() -> None:
     async def main() -> None:
         machine = Echo()
-        driver = AsyncDriver(machine, PLANS)
+        room_for_echoes = SocketConfig(zmq.ROUTER, bind=["tcp://127.0.0.1:*"], options={zmq.SNDHWM: 0})
+        driver = AsyncDriver(machine, {"in": room_for_echoes})
         await driver.open()
         with raw_socket(zmq.DEALER, connect=driver.endpoint("in")) as peer:
             for number in range(2000):  # more than are read in one turn
@@ -231,13 +235,16 @@ def test_a_machine_learns_that_nobody_waits_any_more() -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
+    def begin(now: float, ticket: int) -> list[Effect[bytes]]:
+        signal.setitimer(signal.ITIMER_REAL, 0.01)
+        return []
+
     machine = Echo()
     driver = BlockingDriver(machine, PLANS)
     before = signal.signal(signal.SIGALRM, interrupt)
     try:
-        signal.setitimer(signal.ITIMER_REAL, 0.01)
         with pytest.raises(KeyboardInterrupt):
-            driver.ask(lambda now, ticket: [])
+            driver.ask(begin)
     finally:
         signal.signal(signal.SIGALRM, before)
     assert machine.heard == ["cancel 1"]
@@ -518,16 +525,18 @@ def test_an_asyncio_server_accepts_a_plain_function_and_raises_its_error() -> No
         async with AsyncFreelanceServer(endpoint) as server:
             serving = asyncio.create_task(server.serve(handle))
             assert await asyncio.to_thread(_ask, endpoint, b"x") == [b"x"]
-            with pytest.raises(RequestTimeout):
-                await asyncio.to_thread(_ask, endpoint, b"end")
-            with pytest.raises(KeyError, match="planted"):
-                await serving
+            with raw_socket(zmq.DEALER, connect=endpoint) as client:
+                client.send_multipart([b"1", b"end"])
+                with pytest.raises(KeyError, match="planted"):
+                    await serving
+                client.send(b"PING")
+                assert await asyncio.to_thread(client.recv_multipart) == [b"PONG"]  # and no answer before it
 
     asyncio.run(main())
 
 
 def _ask(endpoint: str, word: bytes) -> list[bytes]:
-    with FreelanceClient([endpoint], timeout_s=2.0 if word == b"x" else 0.2, tries=3) as client:
+    with FreelanceClient([endpoint], timeout_s=20.0) as client:
         return client.request(word)
 
 

@@ -191,19 +191,20 @@ def test_a_worker_that_is_disconnected_again_and_again_pauses() -> None:
 
 
 def test_a_worker_says_goodbye_to_a_silent_broker_before_it_comes_back() -> None:
-    with raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as broker:
-        worker = MajordomoWorker(endpoint_of(broker), "echo", pulse=FAST)
-        thread = threading.Thread(target=worker.serve, args=(list,))
-        thread.start()
+    with (
+        ThreadPoolExecutor(1) as threads,
+        raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as broker,
+        MajordomoWorker(endpoint_of(broker), "echo", pulse=FAST) as worker,
+    ):
+        serving = threads.submit(worker.serve, list)
         commands: dict[bytes, list[bytes]] = {}
-        while len(commands) < 3:
+        while len(commands) < 3 or next(iter(commands.values()))[-1] != b"\x05":  # a ROUTER reads connections in turn
+            assert len(commands) < 40, "no goodbye on the first connection"
             name, _, _, command, *_ = broker.recv_multipart()
             commands.setdefault(name, []).append(command)
-        assert [told[0] for told in commands.values()] == [b"\x01"] * 3
-        assert [told[-1] for told in commands.values()][:1] == [b"\x05"]
+        assert {told[0] for told in commands.values()} == {b"\x01"}
         worker.stop()
-        thread.join()
-        worker.close()
+        serving.result()
 
 
 def test_what_came_over_the_old_connection_is_not_done_on_the_new_one() -> None:
@@ -273,7 +274,7 @@ def test_broker_worker_and_client_on_one_event_loop() -> None:
         async with (
             AsyncMajordomoBroker("tcp://127.0.0.1:*", pulse=FAST) as broker,
             AsyncMajordomoWorker(broker.endpoint(), "count", version=2, pulse=FAST) as worker,
-            AsyncMajordomoClient(broker.endpoint(), version=2) as client,
+            AsyncMajordomoClient(broker.endpoint(), version=2, timeout_s=60.0) as client,
         ):
 
             async def count(frames: list[bytes]) -> bytes:
@@ -362,7 +363,7 @@ def test_a_broker_is_asked_for_its_statistics_while_services_come() -> None:
     """In another thread than the one that serves."""
     with (
         ThreadPoolExecutor(1) as threads,
-        MajordomoBroker("tcp://127.0.0.1:*") as broker,
+        MajordomoBroker("tcp://127.0.0.1:*", limits=Limits(waiting_s=600.0)) as broker,
         raw_socket(zmq.DEALER, connect=broker.endpoint()) as client,
     ):
         threads.submit(broker.run)

@@ -8,13 +8,14 @@ import signal
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, ClassVar
 
 import pytest
 import zmq
 
-from tests.patterns.peers import end, raw_socket, start
+from tests.patterns.peers import end, endpoint_of, raw_socket, start
 from tests.patterns.simulated import PatternProcess
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns import LazyPirateClient, Limits, ParanoidPirateQueue, ParanoidPirateWorker, Pulse
@@ -35,6 +36,7 @@ from zmesh.testing import Draw, Host, Settings, Subject, assert_holds, draw_scen
 
 READY, HEARTBEAT = b"\x01", b"\x02"
 FAST = Pulse(heartbeat_s=0.05, silence_s=0.5)
+PATIENT = Pulse(heartbeat_s=0.05, silence_s=60.0)  # for plain sockets as workers, which send no heartbeats
 
 
 @contextmanager
@@ -63,7 +65,7 @@ def receive_command(worker: zmq.Socket[bytes]) -> list[bytes]:
 
 def test_a_worker_that_only_knows_the_specification_is_served() -> None:
     with (
-        running(FAST) as queue,
+        running(PATIENT) as queue,
         raw_socket(zmq.REQ, connect=queue.endpoint("clients")) as client,
         raw_socket(zmq.DEALER, connect=queue.endpoint("workers")) as worker,
     ):
@@ -78,7 +80,7 @@ def test_a_worker_that_only_knows_the_specification_is_served() -> None:
 
 @pytest.mark.parametrize("garbage", [[b"\x03"], [b""], [b"", b""], [b"x", b"", b"y"], [b"x"] * 20])
 def test_garbage_on_every_port_changes_nothing(garbage: list[bytes]) -> None:
-    with running(FAST) as queue, raw_socket(zmq.DEALER, connect=queue.endpoint("workers")) as stranger:
+    with running(PATIENT) as queue, raw_socket(zmq.DEALER, connect=queue.endpoint("workers")) as stranger:
         stranger.send_multipart(garbage)
         with raw_socket(zmq.DEALER, connect=queue.endpoint("clients")) as client:
             client.send_multipart(garbage)
@@ -96,24 +98,26 @@ def test_garbage_on_every_port_changes_nothing(garbage: list[bytes]) -> None:
 
 
 def test_a_worker_sends_the_frames_of_the_specification_and_registers_again_after_silence() -> None:
-    with raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as queue:
-        endpoint = str(queue.getsockopt_string(zmq.LAST_ENDPOINT))
-        worker = ParanoidPirateWorker(endpoint, pulse=FAST)
-        thread = threading.Thread(target=worker.serve, args=(lambda frames: [b"re", *frames],))
-        thread.start()
-        first, *ready = queue.recv_multipart()
-        assert ready == [READY]
-        queue.send_multipart([first, b"client", b"more", b"", b"a", b"b"])
-        heard = queue.recv_multipart()
-        while heard == [first, HEARTBEAT]:
-            heard = queue.recv_multipart()
-        assert heard == [first, b"client", b"more", b"", b"re", b"a", b"b"]
-        while heard[0] == first:  # the queue is silent, so the worker reconnects after a while
+    with (
+        ThreadPoolExecutor(1) as threads,
+        raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as queue,
+        ParanoidPirateWorker(endpoint_of(queue), pulse=FAST) as worker,
+    ):
+        serving = threads.submit(worker.serve, lambda frames: [b"re", *frames])
+        asked: list[bytes] = []
+        while (heard := queue.recv_multipart())[1:] in ([READY], [HEARTBEAT]):
+            if heard[0] not in asked:  # on a slow machine the worker may reconnect before the request reaches it
+                assert heard[1:] == [READY]
+                assert len(asked) < 40, "it answers no request"
+                asked.append(heard[0])
+                queue.send_multipart([heard[0], b"client", b"more", b"", b"a", b"b"])
+        assert heard[0] in asked
+        assert heard[1:] == [b"client", b"more", b"", b"re", b"a", b"b"]
+        while heard[0] in asked:  # the queue is silent, so the worker reconnects after a while
             heard = queue.recv_multipart()
         assert heard[1:] == [READY]
         worker.stop()
-        thread.join()
-        worker.close()
+        serving.result()
 
 
 def test_a_worker_keeps_reconnecting_while_the_queue_is_away() -> None:
@@ -246,7 +250,9 @@ def test_every_request_is_answered_while_workers_die_or_hang(kill: signal.Signal
         endpoint = queue.endpoint("workers")
         try:
             with LazyPirateClient(queue.endpoint("clients"), timeout_s=5.0, tries=10) as client:
-                for number in range(60):
+                for number in range(200):
+                    if number >= 60 and queue.statistics().workers_lost:  # several may share 60 and all survive
+                        break
                     if number % 10 == 0:
                         workers.append(start(WORKER, endpoint, str(number), str(int(kill))))
                     assert client.request(b"job %d" % number) == [b"JOB %d" % number]

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import threading
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -17,32 +18,42 @@ from zmesh.patterns.pipeline import PipelineMachine
 
 ANYWHERE = "tcp://127.0.0.1:*"
 
-# Dies or hangs at its fifth task.
+# Dies or hangs at a task if it can delete the file of that name, as only one worker can.
 WORKER = """
 import os, sys
-from zmesh.patterns import ParanoidPirateWorker
-tasks = []
+from zmesh.patterns import ParanoidPirateWorker, Pulse
 def handle(frames):
-    tasks.append(frames)
-    if len(tasks) == 5:
-        os.kill(os.getpid(), int(sys.argv[2]))
-    return frames[0].upper()
-with ParanoidPirateWorker(sys.argv[1]) as worker:
+    try:
+        os.remove(os.path.join(sys.argv[3], frames[0].decode()))
+    except FileNotFoundError:
+        return frames[0].upper()
+    os.kill(os.getpid(), int(sys.argv[2]))
+with ParanoidPirateWorker(sys.argv[1], pulse=Pulse(0.1, 1.0)) as worker:
     worker.serve(handle)
+"""
+
+DEADLY_WORKER = """
+import os, signal, sys
+from zmesh.patterns import ParanoidPirateWorker, Pulse
+with ParanoidPirateWorker(sys.argv[1], pulse=Pulse(0.1, 1.0)) as worker:
+    worker.serve(lambda frames: os.kill(os.getpid(), signal.SIGKILL))
 """
 
 
 @pytest.mark.parametrize("kill", [signal.SIGKILL, signal.SIGSTOP])
-def test_every_task_is_done_although_workers_die_or_hang(kill: signal.Signals) -> None:
+def test_every_task_is_done_although_workers_die_or_hang(kill: signal.Signals, tmp_path: Path) -> None:
     tasks = [b"task %d" % number for number in range(14)]
+    for fatal in tasks[4::4]:  # for three of the four workers
+        (tmp_path / fatal.decode()).touch()
     with Pipeline(ANYWHERE, work_s=1.0, tries=10, pulse=Pulse(0.1, 1.0)) as pipeline:
-        workers = [start(WORKER, pipeline.endpoint(), str(int(kill))) for _ in range(4)]
+        workers = [start(WORKER, pipeline.endpoint(), str(int(kill)), str(tmp_path)) for _ in range(4)]
         try:
             results = dict(pipeline.results(tasks))
         finally:
             for worker in workers:
                 end(worker)
     assert results == {task: [task.upper()] for task in tasks}
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_it_takes_no_more_tasks_than_it_can_hold() -> None:
@@ -95,9 +106,8 @@ def test_tasks_that_nobody_waits_for_are_not_begun() -> None:
 
 
 def test_a_task_that_ends_its_workers_is_reported() -> None:
-    deadly = WORKER.replace("== 5", "== 1")
     with Pipeline(ANYWHERE, tries=2, pulse=Pulse(0.1, 1.0)) as pipeline:
-        workers = [start(deadly, pipeline.endpoint(), str(int(signal.SIGKILL))) for _ in range(2)]
+        workers = [start(DEADLY_WORKER, pipeline.endpoint()) for _ in range(2)]
         try:
             with pytest.raises(PeerLost, match="2 workers were lost"):
                 list(pipeline.results([b"deadly"]))

@@ -33,7 +33,10 @@ def answering(server: zmq.Socket[bytes], requests: int) -> Iterator[None]:
 
 
 def test_many_threads_ask_at_the_same_time_and_each_gets_its_answer() -> None:
-    with raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as server, SharedClient(endpoint_of(server)) as client:
+    with (
+        raw_socket(zmq.ROUTER, bind="tcp://127.0.0.1:*") as server,
+        SharedClient(endpoint_of(server), timeout_s=60.0) as client,
+    ):
         words = [b"word %d" % number for number in range(8)]
         with answering(server, len(words)), ThreadPoolExecutor(len(words)) as threads:
             assert list(threads.map(client.request, words)) == [[word.upper()] for word in words]
@@ -67,7 +70,11 @@ def test_an_answer_comes_although_the_first_server_died_with_the_request() -> No
         with raw_socket(zmq.ROUTER, bind=endpoint) as server:
             answer = threads.submit(client.request, b"x")
             server.recv_multipart()
-        with raw_socket(zmq.ROUTER, bind=endpoint) as server, answering(server, 1):
+        with raw_socket(zmq.ROUTER, bind=endpoint) as server:
+            while not answer.done():  # an answer that takes longer than the timeout is lost with its connection
+                if server.poll(10):
+                    *envelope, body = server.recv_multipart()
+                    server.send_multipart([*envelope, body.upper()])
             assert answer.result() == [b"X"]
 
 

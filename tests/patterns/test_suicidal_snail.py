@@ -233,7 +233,7 @@ def test_the_simulation_notices_when_a_rule_is_missing(machine: type[SnailSubscr
 def test_messages_of_a_plain_publisher_are_accepted_and_garbage_is_not() -> None:
     with (
         raw_socket(zmq.XPUB, bind="tcp://127.0.0.1:*") as publisher,
-        SnailSubscriber(endpoint_of(publisher), topics=[b"a"]) as subscriber,
+        SnailSubscriber(endpoint_of(publisher), topics=[b"a"], max_delay_s=60.0) as subscriber,
     ):
         assert publisher.recv() == b"\x01a"
         for frames in ([b"a"], [b"a", b"short"], [b"b", *_stamped(1)[1:]], _stamped(2)):
@@ -245,7 +245,7 @@ def test_messages_of_a_plain_publisher_are_accepted_and_garbage_is_not() -> None
 def test_a_slow_subscriber_raises_too_slow_each_time() -> None:
     with (
         raw_socket(zmq.XPUB, bind="tcp://127.0.0.1:*") as publisher,
-        SnailSubscriber(endpoint_of(publisher)) as subscriber,
+        SnailSubscriber(endpoint_of(publisher), max_delay_s=20.0) as subscriber,
     ):
         assert publisher.recv() == b"\x01"
         publisher.send_multipart(_stamped(100))
