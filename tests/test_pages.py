@@ -308,7 +308,7 @@ def test_the_mesh_can_be_called_as_the_page_on_http_says(tmp_path: Path) -> None
     port = node_port()
     served = [sys.executable, "-m", "uvicorn", "--port", str(port), "site_of_mine:application"]
     with Program(served, home=tmp_path) as server:
-        server.error("Application startup complete")
+        server.error("Uvicorn running on")
         token = run("zmesh", "token", home=tmp_path).stdout.decode().strip()
         (calling,) = [line for line in blocks("docs/gateway.md", "sh")[1].splitlines() if line.startswith("curl")]
         for written, here in (

@@ -87,6 +87,23 @@ def run_here(program: str, *arguments: str, home: Path) -> subprocess.CompletedP
     return subprocess.CompletedProcess(arguments, code, *(stream.buffer.getvalue() for stream in (said, errors)))
 
 
+@contextlib.contextmanager
+def joining_patiently() -> Iterator[None]:
+    """For ``run_here`` with a short ``--timeout``: it limits the command, and not the joining before it."""
+    joined = cli.joined
+    with mock.patch.object(cli, "joined", lambda config, _timeout_s: joined(config, PATIENCE_S)):
+        yield
+
+
+def statuses(members: Callable[[], list[Event]]) -> dict[str, str]:
+    """The status of each member, when none is suspected: on a busy machine, a healthy node can be for a moment."""
+    deadline = time.monotonic() + PATIENCE_S
+    while "inactive" in (found := {member["node_id"]: member["status"] for member in members()}).values():
+        assert time.monotonic() < deadline, found
+        time.sleep(0.05)
+    return found
+
+
 class Program:
     """A running program with JSON events, or plain lines, on standard output, and commands on standard input."""
 

@@ -24,10 +24,12 @@ from tests.tools.programs import (
     command,
     environment,
     example,
+    joining_patiently,
     node_port,
     run,
     run_here,
     start_node,
+    statuses,
 )
 
 
@@ -157,8 +159,8 @@ def test_invite_needs_a_node_to_ask_or_its_address(tmp_path: Path) -> None:
 def test_members_and_agents_are_listed(node: Program, tmp_path: Path) -> None:
     with start_node(tmp_path, "--name", "second") as second:
         second.event("node_joined")
-        members = objects(run_here("zmesh", "members", "--json", home=tmp_path).stdout)
-        assert {member["node_id"]: member["status"] for member in members} == {"desk": "active", "second": "active"}
+        members = statuses(lambda: objects(run_here("zmesh", "members", "--json", home=tmp_path).stdout))
+        assert members == {"desk": "active", "second": "active"}
         agents = objects(run_here("zmesh", "agents", "--json", home=tmp_path).stdout)
         assert {agent["node_id"] for agent in agents} == {"desk", "second"}
         text = run_here("zmesh", "members", home=tmp_path).stdout.decode()
@@ -246,7 +248,8 @@ def test_listening_ends_well_when_interrupted(node: Program, tmp_path: Path, sig
     with Program(command("zmesh", "listen", "--json"), home=tmp_path) as listener:
         agent_id = listener.event("listening")["agent_id"]
         if signum == signal.SIGINT:  # once is enough
-            unanswered = run_here("zmesh", "request", str(agent_id), "hi", "--timeout", "1", home=tmp_path)
+            with joining_patiently():
+                unanswered = run_here("zmesh", "request", str(agent_id), "hi", "--timeout", "1", home=tmp_path)
             assert (unanswered.returncode, b"--timeout SECONDS" in unanswered.stderr) == (1, True)
         listener.signal(signum)
         assert listener.wait() == (0, "")
@@ -350,16 +353,22 @@ def test_a_sent_message_has_an_id_for_why(lasting: Path) -> None:
 def test_a_slip_in_a_capability_is_said_while_it_waits(lasting: Path) -> None:
     with contextlib.closing(Terminal(command("zmesh", "request", "ehco", "hi"), home=lasting)) as terminal:
         terminal.expect("no agent has the capability 'ehco'; did you mean 'echo'[?]: waiting for one, 10 s at most")
-    ended = run_here("zmesh", "request", "ehco", "hi", "--timeout", "1", home=lasting)
+    with joining_patiently():
+        ended = run_here("zmesh", "request", "ehco", "hi", "--timeout", "1", home=lasting)
     assert ended.returncode == 4
     assert b"did you mean 'echo'?" in ended.stderr
 
 
-@pytest.mark.parametrize("form", ["--no-json", "--json"])
+@pytest.mark.parametrize("form", ["--no-json", "--json", "--no-mdns"])  # with the last, it joins as a client
 def test_a_script_is_told_what_a_command_waits_for(lasting: Path, form: str) -> None:
-    ended = run("zmesh", "request", "nobody", "hi", "--timeout", "2", form, home=lasting)
-    assert (ended.returncode, ended.stdout) == (4, b"")
-    assert b"no agent has the capability 'nobody': waiting for one, 2 s at most\n" in ended.stderr
+    asking = ("zmesh", "request", "nobody", "hi", form, "--timeout")
+    with Program(command(*asking, "90"), home=lasting) as waiting:
+        waiting.error("no agent has the capability 'nobody': waiting for one, 90 s at most\n")
+        waiting.signal(signal.SIGINT)
+        assert (waiting.wait()[0], waiting.events) == (130, [])
+    if form != "--no-mdns":
+        ended = run(*asking, "0.1", home=lasting)
+        assert (ended.returncode, ended.stdout) == (4, b"")
 
 
 def test_a_message_for_a_dead_node_fails_as_soon_as_a_request(node: Program, tmp_path: Path) -> None:
@@ -376,7 +385,8 @@ def test_a_message_for_a_dead_node_fails_as_soon_as_a_request(node: Program, tmp
 
 @pytest.mark.parametrize("to", ["4", "fly"])
 def test_an_unknown_agent_is_code_4(lasting: Path, to: str) -> None:
-    ended = run_here("zmesh", "send", to, "hi", "--timeout", "3", home=lasting)
+    with joining_patiently():
+        ended = run_here("zmesh", "send", to, "hi", "--timeout", "0.5", home=lasting)
     assert (ended.returncode, ended.stdout) == (4, b"")
     assert b"'zmesh agents' lists them" in ended.stderr
 
@@ -390,13 +400,18 @@ def test_without_a_mesh_it_says_how_to_get_one(tmp_path: Path) -> None:
 # -- answers in items --------------------------------------------------------------------------------------------------
 
 
+# It takes minutes, so it cannot end before the interrupt.
+LONG_STORY = """
+import zmesh
+from examples import storyteller
+storyteller.SENTENCES = 5000
+zmesh.run(storyteller.serve())
+"""
+
+
 def test_items_are_printed_as_they_come_and_an_interrupt_reaches_the_handler(tmp_path: Path) -> None:
-    with Program(example("storyteller", "tell"), home=tmp_path, more=UNBUFFERED) as teller:
+    with Program([sys.executable, "-c", LONG_STORY], home=tmp_path, more=UNBUFFERED) as teller:
         teller.line("the storyteller is here")
-        whole = run_here("zmesh", "request", "story", "", "--stream", "--idle-timeout", "10", home=tmp_path)
-        assert (whole.returncode, whole.stderr) == (0, b"")
-        assert whole.stdout.startswith(b"onceuponatimetherewas")
-        teller.line("told all 950 words")
         with Program(command("zmesh", "request", "story", "", "--stream", "--json"), home=tmp_path) as listener:
             listener.event("progress", text="clearing the throat", fraction=0.0)
             listener.event("item", payload="once")
@@ -408,6 +423,10 @@ def test_items_are_printed_as_they_come_and_an_interrupt_reaches_the_handler(tmp
 def test_the_items_of_a_stream_are_one_answer_to_a_plain_request(tmp_path: Path) -> None:
     with Program(example("storyteller", "tell"), home=tmp_path, more=UNBUFFERED) as teller:
         teller.line("the storyteller is here")
-        answered = run_here("zmesh", "request", "story", "", "--idle-timeout", "5", "--json", home=tmp_path)
+        whole = run_here("zmesh", "request", "story", "", "--stream", "--idle-timeout", "10", home=tmp_path)
+        assert (whole.returncode, whole.stderr) == (0, b"")
+        assert whole.stdout.startswith(b"onceuponatimetherewas")
+        teller.line("told all 950 words")
+        answered = run_here("zmesh", "request", "story", "", "--idle-timeout", "10", "--json", home=tmp_path)
         assert answered.returncode == 0
         assert objects(answered.stdout)[-1]["payload"].startswith("onceuponatimethere")

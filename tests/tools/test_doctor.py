@@ -133,7 +133,7 @@ def test_a_port_where_nothing_listens(tmp_path: Path) -> None:
 
 
 def test_a_port_of_another_program(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    with socket.create_server(("127.0.0.1", node_port())) as server:  # the doctor tries the next three ports, too
 
         def serve() -> None:
             connection, _ = server.accept()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import PATIENCE_S, Program, command, environment, run, run_here, start_node
+from tests.tools.programs import PATIENCE_S, Program, command, environment, joining_patiently, run, run_here, start_node
 from zmesh.tools.door_socket import short_name
 
 VARYING = ("time_ms", "last_heartbeat", "message_id", "wall_ms", "connection")
@@ -59,7 +59,7 @@ def comparable(output: bytes) -> list[object]:
         "state counter visits",
         "raft status",
         "why desk:1:desk:1",
-        "request ehco hi --timeout 2",
+        "request ehco hi --timeout 0.5",
         "send 18446744073709551616 hi",
         "dead-letters list",
         "invite --valid 0",
@@ -68,7 +68,9 @@ def comparable(output: bytes) -> list[object]:
     ],
 )
 def test_a_node_answers_as_whoever_joins_does(home: Path, line: str) -> None:
-    asked, joined = run("zmesh", *line.split(), home=home), run_here("zmesh", *line.split(), home=home)
+    asked = run("zmesh", *line.split(), home=home)
+    with joining_patiently():
+        joined = run_here("zmesh", *line.split(), home=home)
     assert (asked.returncode, asked.stderr) == (joined.returncode, joined.stderr)
     assert comparable(asked.stdout) == comparable(joined.stdout)
 

@@ -10,12 +10,13 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 import zmesh
-from tests.tools.programs import NEWER_PYTHON, PATIENCE_S, ROOT, UNBUFFERED, Program, environment, example
+from tests.tools.programs import NEWER_PYTHON, PATIENCE_S, ROOT, UNBUFFERED, Event, Program, environment, example
 
 
 def test_the_worker_answers_whoever_asks_by_capability(tmp_path: Path) -> None:
@@ -126,7 +127,8 @@ def test_sensors_are_watched_by_a_pattern_with_their_last_values(tmp_path: Path)
 
 
 def test_the_fast_sender_loses_nothing(tmp_path: Path) -> None:
-    with Program(example("fast_sender", "50_000"), home=tmp_path, more=UNBUFFERED) as sender:
+    buffered = {"PYTHONUNBUFFERED": ""}  # else a line and its end are two writes, and its two processes mix them
+    with Program(example("fast_sender", "50_000"), home=tmp_path, more=buffered) as sender:
         assert sender.line("received all") == "received all 50,000 messages"
         assert sender.line("a second").startswith("sent 50,000 messages, encrypted and acknowledged")
         assert sender.wait()[0] == 0
@@ -180,6 +182,29 @@ def test_workers_count_together_and_lose_nothing(tmp_path: Path) -> None:
         watch.line("jobs done: 4,000")
 
 
+def token_in(event: Event) -> int:
+    """The token with which a writer holds the lock, or the guard accepts a write; 0 for other lines."""
+    found = re.search(r", token (\d+)$", event["text"])
+    return int(found[1]) if found else 0
+
+
+def stop_the_holder(guard: Program, writers: dict[str, Program]) -> int | None:
+    """Stop the holder until the other one has written. Its token, if it was stopped between its look and its write."""
+    held, name, since = max(
+        (token_in(event), name, at) for name, writer in writers.items() for at, event in enumerate(writer.events)
+    )
+    holder, (other,) = writers[name], writers.keys() - {name}
+    holder.signal(signal.SIGSTOP)
+    writers[other].expect(lambda event: token_in(event) > held)
+    guard.expect(lambda event: event["text"].startswith(f"{other} was here") and token_in(event) > held)
+    holder.signal(signal.SIGCONT)
+    after = holder.expect(lambda event: re.search("was refused|has lost the lock", event["text"]) is not None, since)
+    holder.expect(lambda event: "has lost the lock" in event["text"], since)
+    accepted = [token for token in map(token_in, guard.events) if token]
+    assert accepted == sorted(accepted)
+    return held if "was refused" in after["text"] else None
+
+
 def test_a_holder_that_stood_still_is_refused(tmp_path: Path) -> None:
     with Program(example("fenced_resource", "guard"), home=tmp_path, more=UNBUFFERED) as guard:
         guard.line("guarding the resource")
@@ -189,16 +214,11 @@ def test_a_holder_that_stood_still_is_refused(tmp_path: Path) -> None:
         ):
             guard.line(" was here")
             asyncio.run(_three_voters(tmp_path))
-            holder = ann if any("holds the lock" in event["text"] for event in ann.events) else bob
-            held = int(holder.line("holds the lock").rpartition(" ")[2])
-            other = bob if holder is ann else ann
-            holder.signal(signal.SIGSTOP)
-            assert int(other.line("holds the lock").rpartition(" ")[2]) > held
-            guard.line("bob was here" if holder is ann else "ann was here")
-            holder.signal(signal.SIGCONT)
+            deadline = time.monotonic() + PATIENCE_S
+            # A holder that is stopped while it waits for the guard's answer looks at the lock next, and does not write.
+            while (held := stop_the_holder(guard, {"ann": ann, "bob": bob})) is None:
+                assert time.monotonic() < deadline, "no write is refused"
             guard.line(f"token {held} is old")
-            holder.line("was refused")
-            holder.line("has lost the lock")
 
 
 def test_another_leads_when_the_leader_is_killed(tmp_path: Path) -> None:

@@ -92,7 +92,8 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, P
         start_node(desk, "--name", "desk") as first,
         start_node(lamp, "--join", first.event("banner")["join"], "--name", "lamp") as second,
     ):
-        second.event("banner")
+        for node in (first, second):
+            node.event("agent_added")  # of the other one
         yield desk, lamp
 
 
@@ -102,13 +103,18 @@ def test_the_protocol_s_own_client_is_satisfied(machines: tuple[Path, Path], ver
     program, *arguments = command("zmesh", "mcp")
     home = machines[0]
     told: list[str | None] = []
+    # The server cannot join while this has its name, so the first call comes before it has joined.
+    namesake = zmesh.AgentNetwork(
+        zmesh.NetworkConfig(home=home, node_id="desk/assistant", listen="tcp://127.0.0.1:0", mdns=False)
+    )
 
     async def tell(progress: float, total: float | None, text: str | None) -> None:
         told.append(text)
+        await namesake.leave_network()
 
     async def steps() -> None:
         server = mcp.StdioServerParameters(command=program, args=arguments, env=environment(home), cwd=str(home))
-        async with asyncio.timeout(PATIENCE_S), mcp.Client(server, mode=version) as client:
+        async with asyncio.timeout(PATIENCE_S), namesake, mcp.Client(server, mode=version) as client:
             assert (client.protocol_version == "2026-07-28") is (version != "legacy")
             assert {"who", "ask", "send", "read"} <= {tool.name for tool in (await client.list_tools()).tools}
             answer = await client.call_tool("ask", {"to": "echo", "text": "hi"}, progress_callback=tell)

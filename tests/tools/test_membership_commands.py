@@ -25,7 +25,8 @@ def nodes(tmp_path: Path) -> Iterator[dict[str, Program]]:
         desk = stack.enter_context(start_node(tmp_path / "desk", "--name", "desk"))
         join = desk.event("banner")["join"]
         laptop = stack.enter_context(start_node(tmp_path / "laptop", "--name", "laptop", "--join", join))
-        laptop.event("banner")
+        for node in (desk, laptop):
+            node.event("node_joined")
         yield {"desk": desk, "laptop": laptop}
 
 
@@ -48,6 +49,7 @@ def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, Program], t
     again = zmesh(desk, "revoke", "laptop")
     assert again.returncode == 2
     assert b"laptop is revoked already" in again.stderr
+    nodes["desk"].event("incident", kind="revoked", source="laptop")
     assert b"laptop was taken out of the mesh" in run("zmesh", "doctor", home=desk).stdout
     assert b"laptop may come back" in zmesh(desk, "reinstate", "laptop").stdout
     assert zmesh(desk, "revoked").stdout == b"nobody\n"
@@ -101,9 +103,10 @@ def test_what_cannot_be_done_is_told(
 def test_the_authority_is_shared_listed_and_restored(nodes: dict[str, Program], tmp_path: Path) -> None:
     desk, laptop = tmp_path / "desk", tmp_path / "laptop"
     assert b"laptop holds the authority too" in zmesh(desk, "authority", "give", "laptop").stdout
-    listed = zmesh(laptop, "authority", "list").stdout.decode()
+    deadline = time.monotonic() + PATIENCE_S  # the share is on its way
+    while not re.search(r"laptop +has a share", listed := zmesh(laptop, "authority", "list").stdout.decode()):
+        assert time.monotonic() < deadline, listed
     assert re.search(r"desk +has the founding key", listed)
-    assert re.search(r"laptop +has a share", listed)
     assert "not there" not in listed
     assert zmesh(laptop, "invite").stdout.startswith(b"zmesh1.")
     assert b"has no share in the authority any more" in zmesh(desk, "authority", "take", "laptop").stdout

@@ -29,6 +29,7 @@ from tests.tools.programs import (
     run,
     run_here,
     start_node,
+    statuses,
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.tools.commands import parse_destination
@@ -140,7 +141,8 @@ def test_an_id_that_is_too_large_is_quoted_whole_or_visibly_cut(digits: int, sho
 def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
     with Program(command("zmesh-node", "--name", "desk"), home=tmp_path) as node:
         node.line("echo")
-        assert run("zmesh", "bench", "echo", "--seconds", "0.5", home=tmp_path).returncode == 0
+        at_once = ("--at-once", str(5 * MOST_SHOWN))  # a crowd, however slow the machine is
+        assert run("zmesh", "bench", "echo", "--seconds", "0.5", *at_once, home=tmp_path).returncode == 0
         node.line("more messages")
         assert len([event for event in node.events if "request from" in event["text"]]) <= 4 * MOST_SHOWN
 
@@ -381,8 +383,7 @@ def test_group_and_broadcast(pair: tuple[Program, Program]) -> None:
 
 def test_members_and_agents(pair: tuple[Program, Program]) -> None:
     alpha, beta = pair
-    members = alpha.type("members")["nodes"]
-    assert {node["node_id"]: node["status"] for node in members} == {"alpha": "active", "beta": "active"}
+    assert statuses(lambda: alpha.type("members")["nodes"]) == {"alpha": "active", "beta": "active"}
     assert {agent["agent_id"] for agent in beta.type("agents")["agents"]} == {agent_id(alpha), agent_id(beta)}
 
 
@@ -689,7 +690,7 @@ without_newer = pytest.mark.skipif(NEWER_PYTHON is None, reason="`make test` ins
 )
 def test_the_demo_shows_the_main_job(python: str) -> None:
     ended = subprocess.run(
-        [python, str(ROOT / "examples" / "demo.py")], capture_output=True, text=True, check=False, timeout=60
+        [python, str(ROOT / "examples" / "demo.py")], capture_output=True, text=True, check=False, timeout=PATIENCE_S
     )
     assert (ended.returncode, ended.stderr) == (0, "")
     assert "noticed after" in ended.stdout
