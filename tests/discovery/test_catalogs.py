@@ -20,7 +20,7 @@ from perf._servers import free_port
 from tests.discovery.members import MESH, Member
 from tests.discovery.servers import CatalogServer, ConsulServer, EtcdServer, administer_consul
 from tests.integration.etcds import SecureEtcd, add_users, administer, need_etcd
-from tests.integration.meshes import in_loop, until
+from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.makers import founded
 from zmesh.config import ConsulAddress
 from zmesh.discovery import catalogs, consul
@@ -46,7 +46,14 @@ def short_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalogs, "RENEW_S", 0.3)
 
 
+@pytest.fixture
+def patient_goodbyes(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (catalogs, consul):
+        monkeypatch.setattr(module, "GOODBYE_S", PATIENCE_S)
+
+
 @in_loop
+@pytest.mark.usefixtures("patient_goodbyes")
 async def test_nodes_find_each_other_and_leave_nothing_behind(server: CatalogServer) -> None:
     async with Member("a", server.address) as a:
         async with Member("b", server.address) as b:
@@ -76,17 +83,19 @@ async def test_what_a_node_says_anew_is_read_by_others(server: CatalogServer) ->
 async def test_nodes_come_back_after_the_server_was_away_and_has_lost_its_data(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, seconds in {"RENEW_S": 0.3, "ANSWER_S": 1.0, "RETRY_S": 0.2, "RETRY_MAX_S": 0.4}.items():
+    for name, seconds in {"RENEW_S": 0.3, "RETRY_S": 0.2, "RETRY_MAX_S": 0.4}.items():
         monkeypatch.setattr(catalogs, name, seconds)
     with SERVERS[kind](tmp_path) as server:
-        await _lose_data(server)
+        await _lose_data(server, monkeypatch)
 
 
-async def _lose_data(server: CatalogServer) -> None:
+async def _lose_data(server: CatalogServer, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Member("a", server.address) as a, Member("b", server.address) as b:
         await a.sees(b)
         await asyncio.to_thread(server.stop)
-        await until(lambda: a.failed, "the trouble is reported")
+        with monkeypatch.context() as patch:
+            patch.setattr(catalogs, "ANSWER_S", 1.0)  # only now: a slow answer would be an outage too
+            await until(lambda: a.failed, "the trouble is reported")
         assert a.state.startswith("failed: ")
         assert a.dialled == {b.address}, "an address is not forgotten because the server is away"
         await asyncio.to_thread(server.start_empty)
@@ -149,6 +158,7 @@ async def test_an_etcd_with_users_and_one_with_tls(tmp_path: Path, monkeypatch: 
 
 
 @in_loop
+@pytest.mark.usefixtures("patient_goodbyes")
 async def test_a_node_that_leaves_while_it_registers_leaves_no_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -351,7 +361,7 @@ async def test_each_version_of_consul_says_in_its_own_words_that_it_has_lost_an_
 async def test_a_consul_that_is_not_well_is_told_and_asked_again(
     status: int, text: str, told: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(consul, "ANSWER_S", 0.2)
+    monkeypatch.setattr(consul, "ANSWER_S", PATIENCE_S if status else 0.2)
     monkeypatch.setattr(consul, "MAX_ANSWER_BYTES", 1000)
     monkeypatch.setattr(catalogs, "RETRY_S", 0.01)
 

@@ -25,7 +25,6 @@ SERVICES = (
 def dns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dnsmasq]:
     for name in ("REFRESH_S", "REFRESH_MAX_S", "RETRY_S"):
         monkeypatch.setattr(names, name, 0.1)
-    monkeypatch.setattr(names, "ANSWER_S", 0.5)
     with Dnsmasq(tmp_path, *PLAIN) as server:
         yield server
 
@@ -48,13 +47,16 @@ async def test_service_records_have_ports_and_come_first(dns: Dnsmasq) -> None:
 
 
 @in_loop
-async def test_containers_come_and_go_and_no_answer_means_no_change(dns: Dnsmasq) -> None:
+async def test_containers_come_and_go_and_no_answer_means_no_change(
+    dns: Dnsmasq, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with Member("a", dns.address("mesh.test")) as a:
         await until(lambda: len(a.dialled) == 3, "all are dialled")
         dns.change("--host-record=mesh.test,127.0.0.4")
         await a.sees_at([("127.0.0.4", 7650)])
         a.failed.clear()  # the server was away for a moment
         dns.stop()
+        monkeypatch.setattr(names, "ANSWER_S", 0.5)
         await until(lambda: a.failed, "the silence is reported")
         assert a.state.startswith("failed: ")
         await a.sees_at([("127.0.0.4", 7650)])

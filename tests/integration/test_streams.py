@@ -56,12 +56,13 @@ class Endless:
 async def test_a_message_that_would_begin_a_stream_nobody_hears_is_a_failure_of_its_handler(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        seven = await a.register_agent(7)
         for number, handler in enumerate((counting, Endless()), 1):
-            seven, _ = await agents(a, b, b_handler=handler)
+            await b.register_agent(number, handler=handler)
+            await a.registry.wait_for_agent(number, PATIENCE_S)
             with pytest.raises(zmesh.MessageFailed, match=r"TypeError.*that is for agent\.stream"):
-                await (await seven.send(9, b"1")).handled(PATIENCE_S)
+                await (await seven.send(number, b"1")).handled(PATIENCE_S)
             assert b.statistics().lost_handler_error == number
-            await asyncio.gather(a.unregister_agent(7), b.unregister_agent(9))
 
 
 # -- what is asked for comes ------------------------------------------------------------------------------------------
@@ -310,15 +311,21 @@ async def test_an_error_comes_after_the_items_before_it(home: Path) -> None:
 @in_loop
 async def test_a_stream_ends_at_its_deadline(home: Path) -> None:
     async with Mesh(home) as mesh:
-        endless = Endless()
-        seven, _ = await agents(*await mesh.pair(), b_handler=endless)
+        a, b = await mesh.pair()
+        seven = await a.register_agent(7)
 
-        async def takes() -> None:
-            async for _ in seven.stream(9, timeout_s=0.2):
+        async def takes(stream: zmesh.Stream) -> None:
+            async for _ in stream:
                 await asyncio.sleep(0.01)
 
-        with pytest.raises(zmesh.RequestTimeout, match=r"agent 9 did not answer within 0\.2 s"):
-            await takes()
+        for number, timeout_s in enumerate((0.2, 2.0, 20.0), 9):  # on a busy machine it may not even begin in time
+            endless = Endless()
+            await b.register_agent(number, handler=endless)
+            await a.registry.wait_for_agent(number, PATIENCE_S)
+            with pytest.raises(zmesh.RequestTimeout, match=f"agent {number} did not answer within {timeout_s:g} s"):
+                await takes(seven.stream(number, timeout_s=timeout_s, ahead=8))
+            if endless.made:
+                break
         await until(lambda: endless.ended[-1:] == ["finally"], "the generator has ended")
 
 

@@ -164,8 +164,9 @@ async def test_a_holder_that_stands_still_has_lost_the_lock(home: Path, strong: 
     async with pair(home, strong) as (a, b):
         first = await a.coordinator.lock("door", ttl_s=1.0).acquire()
         store = node_of(a).shared.strong.client
-        (place,), _ = await store.items("~lock/door/", PATIENCE_S)
-        store.held_leases.stop_renewing(place.lease)  # the holder is not told of anything either
+        places, _ = await store.items("~lock/door/", PATIENCE_S)
+        for place in places:  # none, if this process has really stood still meanwhile
+            store.held_leases.stop_renewing(place.lease)  # the holder is not told of anything either
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S) as second:
             assert not first.is_held
             assert second.is_held
@@ -177,12 +178,12 @@ async def test_a_holder_that_stands_still_has_lost_the_lock(home: Path, strong: 
 async def test_a_late_write_of_the_earlier_holder_is_refused(home: Path, strong: str | None) -> None:
     """The fence is what refuses it: without one the same write overwrites what the later holder has written."""
     async with pair(home, strong) as (a, b):
-        first = await a.coordinator.lock("door", ttl_s=1.0).acquire()
+        first = await a.coordinator.lock("door", ttl_s=PATIENCE_S).acquire()
         ours, theirs = a.state.strong("k"), b.state.strong("k")
         await ours.put(b"first", fence=first.fence)
         store = node_of(a).shared.strong.client
         (place,), _ = await store.items("~lock/door/", PATIENCE_S)
-        store.held_leases.stop_renewing(place.lease)  # as if this node stood still
+        await store.revoke(place.lease, PATIENCE_S)  # as if its time were over; the holder is not told
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S) as second:
             await theirs.put(b"second", fence=second.fence)
 

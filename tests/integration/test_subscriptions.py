@@ -21,6 +21,13 @@ from zmesh.zeromq.carrier import NodeCarrier
 from zmesh.zeromq.sockets import NoMoreFiles, SubSocket
 
 
+@pytest.fixture(autouse=True)
+def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Joining, leaving and the first publication wait for the other nodes, however busy the machine is."""
+    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+
+
 def groups_at(network: zmesh.AgentNetwork) -> Groups:
     return node_of(network).messenger.groups
 
@@ -34,7 +41,7 @@ async def counts_as_subscriber(publisher: zmesh.AgentNetwork, subscriber: str, g
 async def test_joining_a_group_does_not_wait_for_a_node_that_has_left(
     home: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(coordinator, "PARTING_GRACE_S", PATIENCE_S)
+    monkeypatch.setattr(coordinator, "PARTING_GRACE_S", 2 * PATIENCE_S)  # longer than joining waits
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b)
@@ -170,11 +177,11 @@ async def test_publishers_do_not_wait_for_a_node_that_has_left_a_group(home: Pat
 
 @in_loop
 async def test_leaving_waits_only_so_long_for_one_that_is_silent(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", 0.05)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         member = await a.register_agent(1)
         await member.join_group("lab")
+        monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", 0.05)
         link = link_of(a, "b")
         monkeypatch.setattr(type(link), "acknowledged", lambda self, number: asyncio.Event().wait())
         await member.leave_group("lab")

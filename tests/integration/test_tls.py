@@ -20,7 +20,6 @@ from tests.integration.processes import child, number_payload, numbers
 from tests.namespaces import Machine, MachineFactory
 from zmesh.forks import direct_descriptors
 from zmesh.zeromq import carrier
-from zmesh.zeromq.tls import HANDSHAKE_S
 
 MIB = 1024 * 1024
 APART = {"unix_sockets": False, "tls": True}  # as on two machines
@@ -71,7 +70,8 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
         seven, _ = await agents(a, b, b_handler=lambda message: got.append(int.from_bytes(message.payload[:4])))
         sent = 0
         ways: list[str] = []
-        while ways.count("tls") < 10:
+        while ways.count("tls") < 10 or ways.count("tcp") <= 5:  # on a busy machine TLS may be back before ZeroMQ
+            assert ways.count("tls") < 50, "ZeroMQ does not take over"
             await seven.send(9, sent.to_bytes(4) + bytes(300_000 if sent % 50 == 0 else 10))
             sent += 1
             if ways[-1:] != [way := connection(a, "b")]:
@@ -80,7 +80,6 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
                 cut_all()
         await until(lambda: len(got) >= sent, "all have come")
         assert got == list(range(sent))
-        assert ways.count("tcp") > 5
 
 
 @in_loop
@@ -119,8 +118,10 @@ async def test_a_node_that_moves_is_found_at_its_new_port(home: Path) -> None:
 
 # -- machines with a firewall between them -----------------------------------------------------------------------------
 
-NODE = """
-import asyncio, pathlib, sys, zmesh
+NODE = f"""
+import asyncio, pathlib, sys, zmesh, zmesh.zeromq.tls
+
+zmesh.zeromq.tls.HANDSHAKE_S = {PATIENCE_S}  # so that no slow machine looks as if it had waited for a closed port
 
 async def main():
     home, number, *others = sys.argv[1:]
@@ -131,7 +132,7 @@ async def main():
         agent = await network.register_agent(int(number), handler=lambda message: message.payload)
         print("ready", flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
-            await network.registry.wait_for_agent(int(line))
+            await network.registry.wait_for_agent(int(line), {PATIENCE_S})
             await agent.request(int(line), b"hello")
             print(next(info.connection for info in network.registry.nodes() if not info.is_self), flush=True)
 
@@ -190,7 +191,7 @@ def test_where_a_firewall_closes_the_port_messages_go_over_zeromq_until_it_opens
     with node(there, home, 1), node(here, home, 2, f"tcp://{there.ipv4}:7650") as asking:
         began = time.monotonic()
         assert asking.ask(1) == "tcp"
-        assert time.monotonic() - began < HANDSHAKE_S, "somebody has waited for the port"
+        assert time.monotonic() - began < PATIENCE_S, "somebody has waited for the port"
         there.run_ip("rule", "delete", "priority", "1")
         asking.ask_until_tls(1)
 

@@ -114,6 +114,7 @@ async def test_a_node_whose_program_does_not_trace_hands_traces_on(home: Path) -
         await nine.join_group("jobs", queue="workers")
         await asyncio.gather(a.registry.wait_for_agent(9, PATIENCE_S), b.registry.wait_for_agent(8, PATIENCE_S))
         await until(lambda: a.registry.agents(capability="work"), "what it can do is known")
+        await until(lambda: a.registry.queues_of("jobs"), "its queue is known")
         await seven.send(9, b"before all traces")
         await until(lambda: heard == [(9, {}), (8, {})], "both have heard of it")
         assert not node_of(a).plane.runtime.tracing.is_on

@@ -43,6 +43,7 @@ def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """Views are made seconds apart while a mesh grows."""
     monkeypatch.setattr(groups, "FIRST_TIMEOUT_S", PATIENCE_S)
     monkeypatch.setattr(groups, "SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(groups, "GROUP_TIMEOUT_S", PATIENCE_S)
 
 
 @pytest.fixture
@@ -253,7 +254,7 @@ async def test_two_tasks_that_publish_first_both_wait(home: Path) -> None:
 async def test_a_group_hears_the_first_message_of_a_node_that_has_never_published(home: Path, loop: str) -> None:
     async with wide_mesh(home) as mesh:
         for agent in mesh.agents[:4]:
-            await asyncio.wait_for(agent.join_group("lab"), 1.0)  # nobody publishes: there is nobody to wait for
+            await asyncio.wait_for(agent.join_group("lab"), PATIENCE_S / 2)  # there is no publisher to wait for
             await agent.join_group("hall")
         await (await mesh.agents[6].publish("lab", b"hello")).delivered(PATIENCE_S)
         await until(lambda: all(ear.heard == [b"hello"] for ear in mesh.ears[:4]), "all in the group hear it")
@@ -284,6 +285,7 @@ async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
         sending = asyncio.create_task(mesh.agents[2].publish("lab", b"hello"))
         lab = publisher.topic("lab")
         await until(lambda: asked.count(lab) >= 2, "n1 asks for the group, again and again")
+        await until(lambda: "n0" not in publisher.awaited, "n0, which is in no group, has declined")
         assert list(publisher.awaited) == ["n1"]
         assert not sending.done()
         monkeypatch.setattr(PublishedTopic, "tell_subscribers", answer)

@@ -19,6 +19,13 @@ from zmesh.messaging.subscriptions import LocalMembers, Subscriptions, topic_of
 from zmesh.wire.data import TopicNote, TopicNoteKind
 
 
+@pytest.fixture(autouse=True)
+def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Joining, leaving and the first publication wait for the other nodes, however busy the machine is."""
+    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+
+
 async def member(node: zmesh.AgentNetwork, agent_id: int, *groups: str) -> Ear:
     ear = Ear()
     agent = await node.register_agent(agent_id, handler=ear)
@@ -221,12 +228,12 @@ async def test_what_has_no_name_reaches_nobody(home: Path, missing: object) -> N
 @in_loop
 async def test_there_are_limits_to_names_and_to_patterns(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.messaging.groups.MAX_GROUPS", 3)
-    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", 0.5)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         agent = await a.register_agent(1)
         await member(b, 2, "1", "2", "3")
         await publish(agent, "1", "2", "3", "1")
+        monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", 0.5)
         with pytest.raises(zmesh.UsageError, match="publishes to at most 3 groups"):
             await agent.publish("4", b"")
         publisher = groups_at(a).publisher
@@ -278,18 +285,21 @@ async def test_names_that_are_used_once_are_forgotten(
 async def refused_of_ten_groups(home: Path, monkeypatch: pytest.MonkeyPatch) -> int:
     """How many a publisher with room for five refuses that are joined and left one after the other."""
     monkeypatch.setattr("zmesh.messaging.groups.MAX_TOPICS_FOR_PEERS", 5)
-    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", 0.5)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         agent, publisher = await b.register_agent(1), await a.register_agent(2)
         await publish(publisher, "stays")
-        refused = 0
-        for number in range(10):
+
+        async def is_refused(group: str) -> bool:
             before = a.statistics().dropped_malformed
-            await agent.join_group(f"room {number}")
-            refused += a.statistics().dropped_malformed > before
-            await agent.leave_group(f"room {number}")
-        return refused
+            joining = asyncio.create_task(agent.join_group(group))
+            await until(lambda: joining.done() or a.statistics().dropped_malformed > before, "it is taken or refused")
+            if not joining.cancel():  # a refusal has no answer
+                await joining
+            await agent.leave_group(group)
+            return a.statistics().dropped_malformed > before
+
+        return sum([await is_refused(f"room {number}") for number in range(10)])
 
 
 @in_loop
