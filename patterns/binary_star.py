@@ -181,6 +181,7 @@ class ServerStatus(NamedTuple):
 _STATUS: Final = struct.Struct(">c3Q")
 _LETTERS: Final = {BinaryStarState.WAITING: b"W", BinaryStarState.ACTIVE: b"A", BinaryStarState.PASSIVE: b"P"}
 _STATES: Final = {letter: state for state, letter in _LETTERS.items()}
+_CLAIM: Final = struct.Struct(">cQ")  # ``C``, and the number of the status that follows
 HIGHEST: Final = 2**62  # a token above this is garbage, and would leave no room for a later one
 
 
@@ -233,10 +234,20 @@ STATES: Final = StateTable(
 
 
 class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
-    """One of the two servers. ``started_at_ms`` is the time since the epoch: tokens grow with it, across restarts."""
+    """One of the two servers. ``started_at_ms`` is the time since the epoch: tokens grow with it, across restarts.
+
+    With ``holds_data`` the active server has what its peer may lack, such as the map of a Clone. After it was suspended,
+    it claims to go on, and does so unless the peer has taken over meanwhile.
+    """
 
     def __init__(
-        self, *, is_primary: bool, started_at_ms: int, pulse: Pulse | None = None, waiting: int = 1000
+        self,
+        *,
+        is_primary: bool,
+        started_at_ms: int,
+        pulse: Pulse | None = None,
+        waiting: int = 1000,
+        holds_data: bool = False,
     ) -> None:
         self.state = STATES.first
         self.refused = 0  # messages that are neither a request nor a status
@@ -251,27 +262,28 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._number = 0
         self._peer_number = 0
         self._has_reported_conflict = False
+        self._holds_data = holds_data
+        self._claims = False
+        self._peer_claim = b""  # the last that has arrived
 
     def start(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """From now on the peer has ``silence_s`` to say that it is active."""
-        self.state = STATES.first
+        self.state, self._claims = STATES.first, False
         self._started_at = self.peer_heard_at = self._status_sent_at = now
-        self.token = self._number = self._next_number(
-            now
-        )  # above those of earlier runs, so that the peer sees it is new
-        return [self._send_status(now)]
+        self.token = self._number = self._next_number(now)  # above those of earlier runs: the peer sees it is new
+        return self._send_status(now)
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[BinaryStarRequest]]:
         effects = self.check_suspended(now)
         if socket == OWN_STATUS:  # the peer has subscribed
-            return effects or [self._send_status(now)]
+            return effects or self._send_status(now)
         if socket == CLIENTS:
             return [*effects, *self._receive_request(now, frames)]
         return [*effects, *self._receive_status(now, frames)]
 
     def handle_timeout(self, now: float) -> list[Effect[BinaryStarRequest]]:
         effects = self.check_suspended(now)
-        return effects or ([self._send_status(now)] if now >= self.next_deadline() else [])
+        return effects or (self._send_status(now) if now >= self.next_deadline() else [])
 
     def next_deadline(self) -> float:
         return self._status_sent_at + self._pulse.heartbeat_s
@@ -316,6 +328,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return [*effects, DeliverItem(BinaryStarRequest(self.token, frames[:end], frames[end:]))]
 
     def _receive_status(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
+        if len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == b"C":
+            self._peer_claim = frames[0]
+            return []
         status = decode_status(frames)
         if status is None:
             self.refused += 1
@@ -338,7 +353,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_later else None
         if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._number:
             return None  # the peer sent this before it knew this server's present state
-        yields = self._is_primary if peer.state is self.state else self.state is BinaryStarState.PASSIVE
+        if self._claims != (self._peer_claim == _CLAIM.pack(b"C", peer.number)):
+            yields = self._claims
+        else:
+            yields = self._is_primary if peer.state is self.state else self.state is BinaryStarState.PASSIVE
         return BinaryStarEvent.PEER_YIELDS if yields else None
 
     def _resolve_same_role(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
@@ -364,19 +382,22 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if self.state is BinaryStarState.ACTIVE:
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
         self._number = self._next_number(now)  # so that a status that waits in the socket does not count as an answer
-        return [self._send_status(now)]
+        return self._send_status(now)
 
     def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
         self.state = STATES.after(self.state, event)
+        self._claims = self._holds_data and event is BinaryStarEvent.SUSPENDED
         self._number = self._next_number(now)
         if self.state is BinaryStarState.ACTIVE:
             self.token = self._number
-        return [self._send_status(now)]
+        return self._send_status(now)
 
-    def _send_status(self, now: float) -> SendMessage:
+    def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
         self._status_sent_at = now
         status = ServerStatus(self.state, self.token, self._number, self._peer_number)
-        return SendMessage(OWN_STATUS, encode_status(status))
+        # A message of its own, since servers of earlier versions would refuse a status that had it.
+        claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._number)])] if self._claims else []
+        return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
 
     def _next_number(self, now: float) -> int:
         """Above all that were seen. The primary's numbers are even, the other server's odd."""

@@ -206,7 +206,8 @@ class _CloneServer(Handle[Any]):
             self._drive(server, configs, context)
             return
         identity = secrets.token_bytes(IDENTITY_BYTES)
-        star = BinaryStarMachine(is_primary=is_primary, started_at_ms=time.time_ns() // 10**6, pulse=pulse)
+        now_ms = time.time_ns() // 10**6
+        star = BinaryStarMachine(is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, holds_data=True)
         client = CloneClientMachine(1, identity, random=Random(), pulse=pulse, is_standby=True)
         configs |= _client_sockets([peer], identity, b"", max_frame_bytes, peer_options)
         del configs[change_socket(0)]  # a standby changes nothing

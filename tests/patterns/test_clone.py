@@ -216,6 +216,40 @@ def test_a_passive_server_only_takes_over_with_a_complete_copy() -> None:
     assert [effect.frames[1] for effect in deleted if effect.socket == SNAPSHOTS] == [b"KTHXBAI"]
 
 
+def _pair(is_primary: bool, holds_data: bool, now: float) -> ClonePairMachine:
+    star = BinaryStarMachine(is_primary=is_primary, started_at_ms=int(now * 1000), holds_data=holds_data)
+    return ClonePairMachine(CloneServerMachine(), star, CloneClientMachine(1, ME, random=Random(1), is_standby=True))
+
+
+def _exchange_statuses(one: ClonePairMachine, other: ClonePairMachine, now: float) -> None:
+    """Both send their status, and their answers, until they have nothing more to say. No snapshot arrives."""
+    said = [(to, effect) for by, to in ((one, other), (other, one)) for effect in by.receive(now, OWN_STATUS, [b"\1"])]
+    for to, effect in said:
+        if isinstance(effect, SendMessage) and effect.socket == OWN_STATUS:
+            said += [(other if to is one else one, answer) for answer in to.receive(now, PEER_STATUS, effect.frames)]
+
+
+@pytest.mark.parametrize("holds_data", [True, False], ids=["with its claim", "without"])
+@pytest.mark.parametrize("peer", ["passive", "restarted"])
+def test_a_suspended_server_does_not_give_way_to_a_peer_without_the_map(peer: str, holds_data: bool) -> None:
+    holder = _pair(False, holds_data, 0.0)
+    holder.start(0.0)
+    for now in (1.0, 2.0, 3.0):
+        holder.handle_timeout(now)
+    holder.receive(3.5, SNAPSHOTS, [b"C", b"ICANHAZ?", b""])
+    holder.receive(3.5, CHANGES, [b"k", NONE, b"", b"", b"v"])
+    empty = _pair(True, holds_data, 4.0)
+    empty.start(4.0)
+    if peer == "passive":
+        _exchange_statuses(holder, empty, 4.0)
+        assert empty.star.state is BinaryStarState.PASSIVE
+
+    for now in (10.0, 10.1, 10.2):  # both have stood still
+        _exchange_statuses(holder, empty, now)
+    (active,) = (each for each in (holder, empty) if each.is_active)
+    assert active.server.values == ({b"k": b"v"} if holds_data else {})
+
+
 # -- against sockets that know only the specification ------------------------------------------------------------------
 
 
@@ -438,7 +472,7 @@ class ServerProcess(PatternProcess):
     def __init__(self, host: Host) -> None:
         number = SERVERS.index(host.name)
         other = SERVERS[1 - number]
-        star = BinaryStarMachine(is_primary=number == 0, started_at_ms=host.wall_ms)
+        star = BinaryStarMachine(is_primary=number == 0, started_at_ms=host.wall_ms, holds_data=True)
         copy = CloneClientMachine(1, host.name.encode().ljust(16), random=host.random("copy"), is_standby=True)
         heard = [*((name, f"updates {number}") for name in CLIENTS), (other, "updates 0")]
         super().__init__(
