@@ -69,9 +69,10 @@ async def test_silence_and_deadline_are_both_kept(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=_works)
+        await seven.request(9, b"0")  # a request that expires while it waits for a connection gets no handler
         with pytest.raises(zmesh.RequestTimeout, match=r"agent 9 did not answer within 0\.6 s"):
             await seven.request(9, b"20000", timeout_s=0.6, idle_timeout_s=IDLE_S)
-        assert (await seven.request(9, b"1", timeout_s=PATIENCE_S, idle_timeout_s=IDLE_S)).payload == b"done"
+        assert (await seven.request(9, b"1", timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S)).payload == b"done"
         await until(lambda: b.statistics().handlers_cancelled == 1, "the first is cancelled")
         assert node_of(b).plane.mailboxes.handlers.watched == {}
 
@@ -79,13 +80,21 @@ async def test_silence_and_deadline_are_both_kept(home: Path) -> None:
 @in_loop
 async def test_what_waits_for_its_handler_is_not_at_work(home: Path) -> None:
     async with Mesh(home) as mesh:
+        go_on = asyncio.Event()
+
+        async def handler(message: zmesh.AgentMessage) -> bytes:
+            await go_on.wait()
+            return b"done"
+
         a, b = await mesh.pair(handler_concurrency=1)
-        seven, _ = await agents(a, b, b_handler=_works)
-        first = asyncio.create_task(seven.request(9, b"1500", timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S))
+        seven, _ = await agents(a, b, b_handler=handler)
+        first = asyncio.create_task(seven.request(9, timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S))
         await until(lambda: b.statistics().messages_delivered == 1, "the first is at work")
         with pytest.raises(zmesh.RequestTimeout, match="silent"):
-            await seven.request(9, b"1", idle_timeout_s=0.2)
-        behind = seven.request(9, b"1500", timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S)
+            await seven.request(9, idle_timeout_s=0.2)
+        behind = asyncio.create_task(seven.request(9, timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S))
+        await until(lambda: b.statistics().messages_delivered == 3, "the last one waits for the handler")
+        go_on.set()
         assert [answer.payload for answer in await asyncio.gather(first, behind)] == [b"done", b"done"]
 
 

@@ -455,6 +455,9 @@ async def test_a_request_without_an_answer_ends_at_its_deadline(home: Path, loop
         a, b = await mesh.pair(request_timeout_s=0.5)
         seven, _ = await agents(a, b, b_handler=handler)
         eight = await b.register_agent(8)
+        gate.set()
+        await seven.request(9, b"", timeout_s=PATIENCE_S)  # what expires while it waits for a connection is dropped
+        gate.clear()
         asked = [seven.request(9, b"", timeout_s=0.5), seven.request(9, b""), eight.request(9, b"")]
         for result in await asyncio.gather(*asked, return_exceptions=True):
             assert isinstance(result, zmesh.RequestTimeout)

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
+from tests.integration.meshes import LOOPBACK, PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
+from tests.tools.programs import node_port
 from zmesh.errors import KeystoreError
 from zmesh.testing import inspect_node
 from zmesh.zeromq.planes import KeystoreCredentials
@@ -94,6 +95,7 @@ async def test_a_member_that_takes_a_later_number_goes_on_whole(home: Path) -> N
         incarnation = b.info().incarnation
         assert incarnation > before + DAY_MS
         await until(lambda: a.registry.incarnation_of("b") == incarnation, "a knows the later start")
+        await until(lambda: not a.registry.agents() and not b.registry.agents(), "the closed agents are not listed")
         await _is_whole(a, b)
         assert len(_incidents(b, "renumbered")) == 1
 
@@ -101,9 +103,11 @@ async def test_a_member_that_takes_a_later_number_goes_on_whole(home: Path) -> N
 # -- nobody dials it ---------------------------------------------------------------------------------------------------
 
 
-async def _on_two_machines(mesh: Mesh, other_home: Path) -> tuple[zmesh.AgentNetwork, zmesh.NetworkConfig]:
+async def _on_two_machines(
+    mesh: Mesh, other_home: Path, listen: str = LOOPBACK
+) -> tuple[zmesh.AgentNetwork, zmesh.NetworkConfig]:
     """Node a, and how b is started on a machine of its own, where it has been a member: no multicast, no addresses."""
-    a = await mesh.node("a")
+    a = await mesh.node("a", listen=listen)
     settings = config(other_home, "b")
     async with zmesh.AgentNetwork(settings.with_changes(join=a.invite())) as b:
         await asyncio.gather(*(node.registry.wait_for_nodes(2, PATIENCE_S) for node in (a, b)))
@@ -138,8 +142,8 @@ async def test_without_asking_where_members_were_it_is_alone_and_says_so(
 async def test_who_is_up_first_is_found_by_who_comes_later(home: Path, tmp_path: Path) -> None:
     """Both have said goodbye; b, alone at first, asks again and again where a was, until a is there."""
     async with Mesh(home) as mesh:
-        a, settings = await _on_two_machines(mesh, tmp_path / "other")
-        listen = f"tcp://127.0.0.1:{a.registry.nodes()[0].port}"
+        listen = f"tcp://127.0.0.1:{node_port()}"
+        a, settings = await _on_two_machines(mesh, tmp_path / "other", listen)
         await a.leave_network()
         async with zmesh.AgentNetwork(settings) as b, zmesh.AgentNetwork(config(home, "a", listen=listen)) as a:
             await asyncio.gather(*(node.registry.wait_for_nodes(2, PATIENCE_S) for node in (a, b)))

@@ -69,7 +69,7 @@ async def machines(tmp_path: Path, *names: str) -> AsyncIterator[Machines]:
         stack.push_async_callback(lambda: asyncio.gather(*(node.leave_network() for node in mesh.nodes.values())))
         for name in names:
             await mesh.start(name, by=names[0] if name != names[0] else None)
-        await asyncio.gather(*(node.registry.wait_for_nodes(len(names)) for node in mesh.nodes.values()))
+        await asyncio.gather(*(node.registry.wait_for_nodes(len(names), PATIENCE_S) for node in mesh.nodes.values()))
         yield mesh
 
 
@@ -97,7 +97,7 @@ async def test_all_others_end_what_they_have_with_a_revoked_machine(tmp_path: Pa
             for number in range(3):
                 await node.registry.wait_for_agent(number)
         thief = await mesh["thief"].register_agent(9)
-        await thief.request(1, b"before", timeout_s=5.0)
+        await thief.request(1, b"before", timeout_s=PATIENCE_S)
 
         await mesh["desk"].revoke("thief")
         await until(lambda: not sees(mesh["lamp"], "thief") and not sees(mesh["desk"], "thief"), "it is gone")
@@ -321,7 +321,7 @@ async def test_a_node_of_an_earlier_version_stays_and_goes_on_with_the_revoked_o
     async with machines(tmp_path, "desk", "thief") as mesh:
         desk, thief = mesh["desk"], mesh["thief"]
         with node_of(earlier_version, tmp_path / "old", "--join", desk.invite(), "--name", "old"):
-            await asyncio.gather(*(node.registry.wait_for_nodes(3) for node in (desk, thief)))
+            await asyncio.gather(*(node.registry.wait_for_nodes(3, PATIENCE_S) for node in (desk, thief)))
             asker, thief_agent = await desk.register_agent(), await thief.register_agent()
             assert await answers(thief_agent, thief, "old") == b"hi"
             await desk.revoke("thief")
@@ -332,7 +332,8 @@ async def test_a_node_of_an_earlier_version_stays_and_goes_on_with_the_revoked_o
                 assert await answers(thief_agent, thief, "old") == b"hi"
                 await asyncio.sleep(0.5)
                 assert not sees(desk, "thief")
-                assert sees(desk, "old")
+                assert desk.registry.is_alive("old")
+                await until(lambda: sees(desk, "old"), "it is heard")  # a second without the processor makes it suspect
 
 
 @in_loop

@@ -21,7 +21,12 @@ SECRET = b"the code of the door is 1234"
 
 
 def found_on_disk(home: Path, text: bytes = SECRET) -> list[Path]:
-    return [path for path in home.rglob("*") if path.is_file() and text in path.read_bytes()]
+    found = []
+    for path in home.rglob("*"):
+        with suppress(FileNotFoundError):  # a running node has renamed it
+            if path.is_file() and text in path.read_bytes():
+                found.append(path)
+    return found
 
 
 @in_loop
@@ -189,7 +194,9 @@ async def test_the_memory_of_a_relay_shows_nothing_of_what_is_sealed(home: Path)
         try:
             async with asyncio.timeout(PATIENCE_S):
                 assert await relay.stdout.readline() == b"ready\n"
-                await desk.registry.wait_for_nodes(3)
+                topic = node_of(desk).messenger.groups.publisher.topic("news")
+                await until(lambda: {"lamp", "relay"} <= set(topic.readers()), "both have subscribed")
+                await desk.registry.wait_for_nodes(3, PATIENCE_S)
                 sealed = desk.seal(SECRET, ["lamp"], "news")
                 for payload in (OPEN, sealed):
                     await agent.publish("news", payload)

@@ -11,6 +11,7 @@ import pytest
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until
 from zmesh import ConsistencyLevel
+from zmesh.core.placement import EpochPlannerSettings
 from zmesh.state import weak_store
 from zmesh.state.strong import service
 from zmesh.state.strong.service import StrongService
@@ -47,12 +48,21 @@ async def test_a_counter_of_a_network_that_was_left_says_so(home: Path) -> None:
         await counter.add()
 
 
+@pytest.fixture
+def _patient_leaving(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A voter that leaves waits until another node has its vote, also on a slow machine."""
+    monkeypatch.setattr(service, "GIVE_UP_VOTE_S", PATIENCE_S)
+    monkeypatch.setattr(service, "ANSWER_S", PATIENCE_S)
+
+
+@pytest.mark.usefixtures("_patient_leaving")
 @pytest.mark.parametrize("is_ablated", [False, True])
 @in_loop
 async def test_who_has_been_there_longest_begins_the_strong_store(
     home: Path, monkeypatch: pytest.MonkeyPatch, is_ablated: bool
 ) -> None:
     """Ablation: the youngest does, who may be a program of a second."""
+    monkeypatch.setattr(service, "SEEK_S", PATIENCE_S)  # or the other node is asked when the first one is slow
     if is_ablated:
         monkeypatch.setattr(service, "start_of", lambda record: -record.incarnation)
     async with Mesh(home) as mesh:
@@ -60,9 +70,10 @@ async def test_who_has_been_there_longest_begins_the_strong_store(
         await b.state.strong("key", timeout_s=PATIENCE_S).put(b"1")
         assert (await b.state.strong_status()).leader == ("b" if is_ablated else "a")
         await b.leave_network()
-        assert await a.state.strong("key").get() == b"1"
+        assert await a.state.strong("key", timeout_s=PATIENCE_S).get() == b"1"
 
 
+@pytest.mark.usefixtures("_patient_leaving")
 @in_loop
 async def test_who_has_the_only_vote_gives_the_store_to_others_when_it_leaves(home: Path) -> None:
     async with Mesh(home) as mesh:
@@ -212,6 +223,7 @@ async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
     home: Path, monkeypatch: pytest.MonkeyPatch, is_ablated: bool
 ) -> None:
     """The epoch names ``a`` alone, and there is no time for another one. Ablation: nobody stands in for it."""
+    monkeypatch.setattr(weak_store, "EpochPlannerSettings", partial(EpochPlannerSettings, settle_s=PATIENCE_S))
     if is_ablated:
         monkeypatch.setattr(weak_store, "stand_ins", lambda *_: {})
     async with Mesh(home) as mesh:

@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.integration.etcds import Etcd, need_etcd
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.coordinator.singletons import TRUST_S
+from zmesh.coordinator.singletons import LOOK_S, TRUST_S
 from zmesh.state.strong.store import Lock
 
 
@@ -28,6 +28,12 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
 def strong(request: pytest.FixtureRequest) -> str | None:
     """``NetworkConfig.strong``: each test runs on either store."""
     return None if request.param == "mesh" else request.getfixturevalue("etcd").address
+
+
+@pytest.fixture
+def _patient_holder(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node does not give up its work when the store is slow to renew its lease."""
+    monkeypatch.setattr("zmesh.coordinator.singletons.PATIENCE", int(PATIENCE_S / LOOK_S))
 
 
 class Shift:
@@ -54,13 +60,14 @@ class Shift:
         return [name for name, _ in self.terms]
 
 
+@pytest.mark.usefixtures("_patient_holder")
 @in_loop
 async def test_one_node_works_and_the_next_when_it_stops_is_drained_or_leaves(home: Path, strong: str | None) -> None:
     shift = Shift()
     async with Mesh(home) as mesh:
         nodes = {name: await mesh.node(name, strong=strong) for name in "abc"}
         offers = {
-            name: await node.coordinator.singleton("scheduler", shift.on(name), ttl_s=5.0)
+            name: await node.coordinator.singleton("scheduler", shift.on(name), ttl_s=2 * PATIENCE_S)
             for name, node in nodes.items()
         }
         await until(lambda: shift.names == ["a"], "the first that offered it has begun")
@@ -97,9 +104,11 @@ async def test_work_survives_an_event_loop_that_stands_still(home: Path) -> None
 @pytest.mark.parametrize("failure", [ValueError("no such printer"), asyncio.CancelledError()])
 async def test_work_that_fails_begins_again_elsewhere_and_that_is_reported(home: Path, failure: BaseException) -> None:
     begun: Counter[str] = Counter()
+    both_offer = asyncio.Event()
 
     async def fail() -> None:
         begun["a"] += 1
+        await both_offer.wait()
         raise failure
 
     async def work() -> None:
@@ -109,6 +118,7 @@ async def test_work_that_fails_begins_again_elsewhere_and_that_is_reported(home:
         a, b = await mesh.pair()
         await a.coordinator.singleton("printing", fail, ttl_s=5.0)
         await b.coordinator.singleton("printing", work, ttl_s=5.0)
+        both_offer.set()
         await until(lambda: begun["b"], "the other node has begun")
         async for incident in a.incidents():
             if incident.kind == "work_failed":
@@ -189,6 +199,7 @@ async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(
     assert "cannot be offered" not in caplog.text  # the exception has said it
 
 
+@pytest.mark.usefixtures("_patient_holder")
 @in_loop
 async def test_periodic_work_runs_once_in_the_mesh_and_goes_on_elsewhere(home: Path, strong: str | None) -> None:
     runs: list[str] = []

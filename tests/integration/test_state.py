@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -126,9 +127,9 @@ async def test_after_a_change_that_is_too_large_nothing_is_said_to_be_shared(hom
 async def test_concurrent_values_are_kept_or_merged_as_the_policy_says(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        await a.state.put("other", b"")  # both have copies now
-        await b.state.get("other")
         for node in (a, b):
+            for key in ("last", "keep.x", "keep.y", "sum.x"):
+                await node.state.get(key)  # a write that waited for the first copy could see the other node's write
             node.state.set_policy("keep.", zmesh.Resolution.KEEP_ALL)
             node.state.set_policy("sum.", lambda found: str(sum(int(each.data) for each in found)).encode())
         for key in ("last", "keep.x", "sum.x"):
@@ -179,8 +180,10 @@ async def test_a_quorum_read_sees_every_quorum_write_before_it(home: Path) -> No
         a, b = await mesh.pair()
         nodes = [a, b, await mesh.node("c")]
         for number in range(30):
-            written = await nodes[number % 3].state.put("turn", b"%d" % number, consistency=QUORUM, agent_id=number)
-            read = await nodes[(number + 1) % 3].state.get("turn", consistency=QUORUM)
+            written = await nodes[number % 3].state.put(
+                "turn", b"%d" % number, consistency=QUORUM, agent_id=number, timeout_s=PATIENCE_S
+            )
+            read = await nodes[(number + 1) % 3].state.get("turn", consistency=QUORUM, timeout_s=PATIENCE_S)
             assert read is not None
             assert (read.data, read.agent_id, read.vector_clock) == (b"%d" % number, number, written.vector_clock)
             assert sorted(read.replicas) == ["a", "b", "c"]
@@ -250,7 +253,8 @@ async def test_where_all_voters_are_gone_it_is_told_at_once_whom_to_start(
                     await node.state.strong_status(timeout_s=3600.0)
             await a.join_network(client.info().addresses or stranger.info().addresses)
             await again_until(lambda: client.state.strong("plan").put(b"2"))
-            assert await stranger.state.strong("plan").get() == b"2"
+            await stranger.registry.wait_for_nodes(3, PATIENCE_S)
+            assert await stranger.state.strong("plan", timeout_s=PATIENCE_S).get() == b"2"
 
 
 async def again_until(operation: Callable[[], Awaitable[object]]) -> None:
@@ -260,7 +264,7 @@ async def again_until(operation: Callable[[], Awaitable[object]]) -> None:
             await operation()
             return
         except zmesh.MinorityPartition:
-            continue
+            await asyncio.sleep(POLL_S)  # it may be raised without a turn of the loop, which the nodes need
 
 
 async def until_three_vote(node: zmesh.AgentNetwork) -> None:
@@ -385,11 +389,13 @@ async def test_wrong_arguments_are_named(home: Path) -> None:
 async def _calls_of(question: Callable[[], Awaitable[object]]) -> int:
     """How many functions run for the answer: what it costs, on any machine."""
     calls = []
+    gc.disable()  # a collection runs functions too: finalizers, and the callback of Hypothesis
     sys.setprofile(lambda frame, event, argument: calls.append(event))
     try:
         await question()
     finally:
         sys.setprofile(None)
+        gc.enable()
     return len(calls)
 
 

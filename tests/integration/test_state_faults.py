@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -77,6 +77,16 @@ async def three_vote(node: zmesh.AgentNetwork) -> None:
     await until(do_vote, "three nodes vote")
 
 
+async def make_leader(node: zmesh.AgentNetwork, name: str) -> None:
+    """A leader gives up a transfer if its successor has not taken over within a second."""
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            with suppress(zmesh.NetworkError):
+                await node.state.strong_transfer(name)
+                return
+            await asyncio.sleep(POLL_S)
+
+
 async def put_until_it_is_there(node: zmesh.AgentNetwork, key: str, data: bytes, level: ConsistencyLevel) -> None:
     """As an agent would that was told at once that most nodes are gone."""
     async with asyncio.timeout(PATIENCE_S):
@@ -105,8 +115,14 @@ class Writer:
     async def write(self) -> None:
         while True:
             key = f"key-{next(self._numbers)}"
-            await self._node.state.strong(key, timeout_s=PATIENCE_S).put(key.encode())
-            self.acknowledged.append(key)
+            try:
+                await self._node.state.strong(key, timeout_s=PATIENCE_S).put(key.encode())
+            except zmesh.MinorityPartition:
+                if len(self._node.registry.nodes(zmesh.NodeStatus.ACTIVE)) > VOTERS // 2:
+                    raise
+                await asyncio.sleep(POLL_S)  # one node is killed, and the other one stands still
+            else:
+                self.acknowledged.append(key)
 
     async def goes_on(self, what: str) -> None:
         before = len(self.acknowledged)
@@ -121,7 +137,7 @@ async def test_a_leader_is_killed_while_clients_write(home: Path) -> None:
         async with child("serve", home, "b", a) as leader, child("serve", home, "c", a):
             tasks = [asyncio.create_task(writer.write()) for _ in range(4)]
             await three_vote(a)
-            await a.state.strong_transfer("b")
+            await make_leader(a, "b")
             await writer.goes_on("they write to the new leader")
             leader.kill()
             await writer.goes_on("they write to another one")
@@ -292,7 +308,9 @@ async def test_a_node_whose_disk_was_set_back_gets_its_writes_back_and_loses_no_
         shutil.copytree(snapshot, place)  # as a virtual machine is
         b = await write(["five", "six"], 6)
         for node in (a, b):
-            assert set(await node.state.set("words").value()) == {"one", "two", "three", "four", "five", "six"}
+            async with asyncio.timeout(PATIENCE_S):  # the set is in another shard than the counter, and may come later
+                words = await anext(words async for words in node.state.set("words").watch() if len(words) == 6)
+            assert set(words) == {"one", "two", "three", "four", "five", "six"}
         assert "disk_set_back" in incidents(b)
 
 
@@ -322,7 +340,7 @@ async def test_a_member_whose_disk_is_full_has_no_vote_until_there_is_space(home
 
 
 @in_loop
-async def test_who_waits_for_a_disk_that_is_full_is_told_so(home: Path) -> None:
+async def test_who_waits_for_a_disk_that_is_full_is_told_so(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         with small_disk(home, "b") as place:
@@ -330,13 +348,15 @@ async def test_who_waits_for_a_disk_that_is_full_is_told_so(home: Path) -> None:
             await b.state.put("k", b"1", consistency=ConsistencyLevel.QUORUM)
             ballast = fill(place)
             await b.state.put("k", bytes(1_000_000))
+            monkeypatch.setattr("zmesh.state.weak_store.FLUSH_S", 0.1)
             with pytest.raises(zmesh.JournalError, match="free space there"):
                 await b.state.flushed()
             with pytest.raises(zmesh.MinorityPartition, match="free space there"):
                 await b.state.put("k", b"3", consistency=ConsistencyLevel.QUORUM, timeout_s=1.0)
             ballast.unlink()
+            monkeypatch.setattr("zmesh.state.weak_store.FLUSH_S", PATIENCE_S)
             await b.state.flushed()
-            found = await a.state.get("k", consistency=ConsistencyLevel.QUORUM)
+            found = await a.state.get("k", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
             assert found is not None
             assert found.data == b"3"
             await b.leave_network()

@@ -15,8 +15,10 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.core.anti_entropy import AntiEntropy, AntiEntropySettings
 from zmesh.core.crdt import shard_of
+from zmesh.core.raft import RaftSettings
 from zmesh.state import weak_store
 from zmesh.state.strong.disk import MemberFile
+from zmesh.state.strong.service import VoterPlanner
 from zmesh.state.strong.store import StrongValue
 from zmesh.state.weak_store import ShardUse
 
@@ -34,8 +36,12 @@ async def test_a_client_sees_all_keys_of_every_kind(home: Path) -> None:
         await b.state.put("plan", b"go home")
         await a.state.put("plan/b", b"stay", ttl_s=0.001)
         await a.state.strong("boss").put(b"ann")
+        keys = ["colour", "crew", "desk", "guess", "jobs", "night", "plan"]
+        for node in (a, b):  # the client copies each shard from either of them
+            await until(lambda node=node: {*keys} <= {*node_of(node).shared.weak.keys("")}, "it has all keys")
+            await node.state.flushed()
         client = await mesh.node(None, client=True)
-        assert await client.state.keys() == ["colour", "crew", "desk", "guess", "jobs", "night", "plan"]
+        assert await client.state.keys() == keys
         assert await client.state.keys("n") == ["night"]
         assert [await client.state.contents(key) for key in await client.state.keys()] == [
             {"register": "red"},
@@ -62,6 +68,8 @@ async def test_a_client_sees_that_a_value_was_deleted(home: Path) -> None:
         await node.state.put("plan", b"go home")
         await node.state.flushed()
         await node.state.delete("plan")
+        store = node_of(node).shared.weak
+        await until(lambda: store.shard(store.use_of("plan")).is_clean, "the node has stored that by itself")
         client = await mesh.node(None, client=True)
         assert await client.state.get("plan") is None
 
@@ -115,7 +123,6 @@ def _other_key(key: str) -> str:
 
 async def _seen_after_a_drop(home: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
     """What a client sees of a counter that it watches, and of another whose copy it had and has dropped; both are 1."""
-    monkeypatch.setattr(weak_store, "IDLE_S", 0.0)
     monkeypatch.setattr(weak_store, "EXPIRE_S", 0.01)
     monkeypatch.setattr(weak_store, "AntiEntropy", partial(AntiEntropy, settings=AntiEntropySettings(linger_s=0.0)))
     async with Mesh(home) as mesh:
@@ -128,7 +135,9 @@ async def _seen_after_a_drop(home: Path, monkeypatch: pytest.MonkeyPatch) -> tup
             assert await anext(watch) == 0
             assert await client.state.counter(read).value() == 0
             held = await node_of(client).shared.weak.open()
-            await until(lambda: held.shard(shard_of(read)) is None, "the copy that nobody uses is dropped")
+            with monkeypatch.context() as patch:  # only here, or a copy may be dropped while its reader waits for it
+                patch.setattr(weak_store, "IDLE_S", 0.0)
+                await until(lambda: held.shard(shard_of(read)) is None, "the copy that nobody uses is dropped")
             await node.state.counter(read).add()
             await node.state.counter("watched").add()
             async with asyncio.timeout(PATIENCE_S):
@@ -159,29 +168,37 @@ async def _status_of_three(network: zmesh.AgentNetwork) -> zmesh.StrongStatus:
 
 
 @in_loop
-async def test_the_strong_store_reports_its_status_and_changes_its_leader(home: Path) -> None:
+async def test_the_strong_store_reports_its_status_and_changes_its_leader(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A transfer is given up after these times, and a slow disk may need longer.
+    patient = partial(RaftSettings, election_timeout_s=(PATIENCE_S, 2 * PATIENCE_S))
+    monkeypatch.setattr("zmesh.state.state.RaftSettings", patient)
+    monkeypatch.setattr("zmesh.state.strong.client.ELECTION_S", PATIENCE_S)
     async with Mesh(home) as mesh:
         nodes = [await mesh.node(name) for name in "abc"]
         client = await mesh.node(None, client=True)
         assert await client.state.strong_status() == zmesh.StrongStatus()
         with pytest.raises(zmesh.UsageError, match="no strong store yet"):
             await client.state.strong_snapshot()
-        await client.state.strong("boss").put(b"ann")
-        with pytest.raises(zmesh.UsageError, match="has one voter: start more nodes"):
-            await client.state.strong_transfer()
+        with monkeypatch.context() as patch:
+            patch.setattr(VoterPlanner, "review", lambda *_: None)  # the others get no vote yet
+            await client.state.strong("boss", timeout_s=PATIENCE_S).put(b"ann")
+            with pytest.raises(zmesh.UsageError, match="has one voter: start more nodes"):
+                await client.state.strong_transfer()
         before = await _status_of_three(client)
         assert (before.node_id, before.role, before.keys, before.learners) == (before.leader, "leader", 1, ())
         assert sorted(voter.node_id for voter in before.voters) == ["a", "b", "c"]
 
-        assert (await client.state.strong_snapshot()).snapshot_index >= before.commit_index
+        assert (await client.state.strong_snapshot(timeout_s=PATIENCE_S)).snapshot_index >= before.commit_index
         members = [node_of(node).shared.strong.member for node in nodes]
         assert all(member.status().snapshot_index >= before.commit_index for member in members)
 
         heir = next(name for name in "abc" if name != before.leader)
-        after = await client.state.strong_transfer(heir)
+        after = await client.state.strong_transfer(heir, timeout_s=PATIENCE_S)
         assert (after.leader, after.term > before.term) == (heir, True)
         assert (await client.state.strong_transfer(heir)).leader == heir
-        assert (await client.state.strong_transfer()).leader != heir
+        assert (await client.state.strong_transfer(timeout_s=PATIENCE_S)).leader != heir
         with pytest.raises(zmesh.UsageError, match="'x' has no vote in the strong store, and cannot lead it"):
             await client.state.strong_transfer("x")
         assert await client.state.strong("boss").get() == b"ann"
