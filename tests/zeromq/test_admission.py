@@ -13,18 +13,19 @@ import zmq
 from msgspec.structs import replace
 
 from tests.zeromq.mesh import PATIENCE_S, Mesh, Node, has_judged_all, wait_for, wait_until_all_see_all
-from zmesh.core.introduction import IntroductionRequest, Rejection, Welcome
+from zmesh.core.introduction import DIAL_TIMEOUT_S, IntroductionRequest, Rejection, Welcome
 from zmesh.core.membership.messages import Alive, Heartbeat, Proposal, ViewNotice, contact_of
 from zmesh.model import now_ms
 from zmesh.security import Identity, NodeKeys, Verifier
 from zmesh.security.certificates import Certificate, StatementSigner, decode_chain, encode_chain, sign
 from zmesh.security.keys import signing_public_of, z85_decode
 from zmesh.wire.control import CONTROL_VERSION, decode_introduction, encode_introduction, encode_membership
-from zmesh.zeromq import admission
+from zmesh.zeromq import admission, members
 from zmesh.zeromq.admission import addresses_beside
 from zmesh.zeromq.connections import client_socket
 
 NOBODYS_PORT = 1  # of a node that is said to be there, and is not
+HOUR_MS = 3_600_000
 YEAR_MS = 365 * 86_400_000
 
 
@@ -42,12 +43,17 @@ def pair(mesh: Mesh) -> Iterator[tuple[Node, Node]]:
         assert a.kinds("b") == b.kinds("a") == ["joined"]
 
 
+def see_clients_at(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """libzmq may close a connection before its address is read, and an unknown address is a source of its own."""
+    monkeypatch.setattr(admission, "peer_address", lambda descriptor: address)
+
+
 @contextmanager
 def client(identity: Identity | NodeKeys, server_key: bytes, port: int) -> Iterator[zmq.Socket[bytes]]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     dealer = client_socket(context, identity.curve_public, identity.curve_secret, server_key)
-    dealer.setsockopt(zmq.SNDTIMEO, 5000)
-    dealer.setsockopt(zmq.RCVTIMEO, 5000)
+    dealer.setsockopt(zmq.SNDTIMEO, round(PATIENCE_S * 1000))
+    dealer.setsockopt(zmq.RCVTIMEO, round(PATIENCE_S * 1000))
     dealer.connect(f"tcp://127.0.0.1:{port}")
     try:
         yield dealer
@@ -101,7 +107,8 @@ GARBAGE = [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 4, b"\xff" + bytes(range(256))
 
 
 @pytest.mark.parametrize("garbage", GARBAGE, ids=["http", "greeting", "tls"])
-def test_garbage_is_refused(pair: tuple[Node, Node], garbage: bytes) -> None:
+def test_garbage_is_refused(pair: tuple[Node, Node], garbage: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    see_clients_at("127.0.0.1", monkeypatch)
     a, _ = pair
     for offset in range(4):
         with socket.create_connection(("127.0.0.1", a.port + offset), timeout=5.0) as connection:
@@ -121,7 +128,8 @@ def read(connection: socket.socket) -> bytes:
         return b""
 
 
-def test_a_flood_of_garbage_disturbs_nobody(pair: tuple[Node, Node]) -> None:
+def test_a_flood_of_garbage_disturbs_nobody(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> None:
+    see_clients_at("", monkeypatch)
     a, b = pair
     for _ in range(300):
         with socket.create_connection(("127.0.0.1", a.port + 1), timeout=5.0) as connection:
@@ -220,6 +228,8 @@ def test_a_member_that_looks_for_who_had_the_port_before_is_no_stranger(pair: tu
 def test_a_foreign_mesh_is_refused_and_both_are_told_once(
     pair: tuple[Node, Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(admission, "QUIET_S", DIAL_TIMEOUT_S / 2)  # it is counted twice when its first dial is over
+    see_clients_at("127.0.0.1", monkeypatch)
     a, _ = pair
     for listener in a.plane.loop.listeners:  # as if it were on a machine of its own
         monkeypatch.setattr(listener, "has_admitted", lambda address: False)
@@ -304,11 +314,15 @@ def test_malformed_introductions_are_dropped(pair: tuple[Node, Node], mesh: Mesh
     assert counts["malformed_frame"] + counts["wrong_version"] == 8
 
 
-def test_a_certificate_that_runs_out_ends_the_membership(mesh: Mesh) -> None:
+def test_a_certificate_that_runs_out_ends_the_membership(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     with Node(mesh.identity("a")) as a:
-        identity = mesh.identity("x", issued_ms=now_ms() - YEAR_MS + 1500)
+        identity = mesh.identity("x", issued_ms=now_ms() - YEAR_MS + HOUR_MS)
         assert isinstance(answer_to(hello_of(identity, a), identity, a), Welcome)
         with client(identity, a.identity.curve_public, a.port + 1) as dealer:
+            dealer.send(encode_membership(Heartbeat(1, 1, 0)))
+            wait_for(lambda: a.plane.statistics().frames_received, "its frames are read")
+            for holder in (members, a.plane.zap):
+                monkeypatch.setattr(holder, "now_ms", lambda: now_ms() + HOUR_MS + 1000)
 
             def beat() -> bool:
                 dealer.send(encode_membership(Heartbeat(1, 1, 0)))
@@ -323,7 +337,7 @@ def test_a_certificate_that_runs_out_ends_the_membership(mesh: Mesh) -> None:
 
 def test_a_renewed_certificate_counts_from_when_its_node_shows_it(mesh: Mesh) -> None:
     """What keeps a node in the mesh when the one before runs out, which the test above shows to end the membership."""
-    soon = now_ms() - YEAR_MS + 3_600_000
+    soon = now_ms() - YEAR_MS + HOUR_MS
     identity = mesh.identity("b", issued_ms=soon)
     with Node(mesh.identity("a")) as a, Node(identity) as b:
         b.dial(a)

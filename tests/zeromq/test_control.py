@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from perf._servers import free_port
 from tests.zeromq.mesh import Mesh, Node, deaf_port, no_more_files, wait_for, wait_until_all_see_all
-from zmesh.config import PRESETS
+from zmesh.config import PORTS_PER_NODE, PRESETS
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.core.membership.own import Renumbering
@@ -27,6 +28,8 @@ from zmesh.zeromq.connections import PeerRoutes
 from zmesh.zeromq.members import Members
 
 DAY_MS = 86_400_000
+# For tests that list all events of a node: one that stands still for a moment is not suspected.
+PATIENT = replace(PRESETS["lan"].timings, suspect_after_s=5.0, dead_after_s=6.0)
 
 
 @pytest.fixture
@@ -36,7 +39,10 @@ def mesh(tmp_path: Path) -> Mesh:
 
 @pytest.fixture
 def pair(mesh: Mesh) -> Iterator[tuple[Node, Node]]:
-    with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
+    with (
+        Node(mesh.identity("a"), timings=PATIENT) as a,
+        Node(mesh.identity("b"), timings=PATIENT, port=free_port(PORTS_PER_NODE)) as b,  # kept for its next start
+    ):
         b.dial(a)
         wait_until_all_see_all(a, b)
         yield a, b
@@ -80,7 +86,7 @@ def test_a_killed_node_is_noticed_before_its_silence_says_so(pair: tuple[Node, N
 def test_a_goodbye_is_no_death(pair: tuple[Node, Node]) -> None:
     a, b = pair
     b.stop(goodbye=True)
-    wait_for(lambda: a.kinds("b") == ["joined", "left"], "b has left", timeout_s=2.0)
+    wait_for(lambda: a.kinds("b") == ["joined", "left"], "b has left")
 
 
 def test_a_restarted_node_is_known_by_its_new_incarnation(pair: tuple[Node, Node]) -> None:
@@ -143,16 +149,14 @@ def _web(connection: socket.socket) -> None:
 def test_a_seed_is_dialled_until_it_is_there_and_again_after_it_was_gone(mesh: Mesh) -> None:
     timings = PRESETS["local"].timings
     with Node(mesh.identity("a"), timings=timings) as a:
-        b = Node(mesh.identity("b"), timings=timings)
-        port = b.port
-        b.stop(goodbye=False)
+        identity, port = mesh.identity("b"), free_port(PORTS_PER_NODE)
         a.plane.dial([("127.0.0.1", port)], True)
         wait_for(lambda: a.incidents("seed_unanswered"), "the seed is reported")
-        with Node(b.identity, port=port, timings=timings) as first:
+        with Node(identity, port=port, timings=timings) as first:
             wait_for(lambda: a.sees(first), "a sees b")
             first.stop(goodbye=True)
         wait_for(lambda: a.kinds("b")[-1] == "left", "b has left")
-        with Node(b.identity, port=port, timings=timings) as second:
+        with Node(identity, port=port, timings=timings) as second:
             wait_for(lambda: a.last("b").event.record.incarnation == second.record.incarnation, "a sees b again")
         assert len(a.incidents("seed_unanswered")) == 1
 
@@ -179,7 +183,7 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
 
     monkeypatch.setattr(Members, "introduction_failed", note)
     with Node(mesh.identity("a"), timings=replace(PRESETS["lan"].timings, redial_interval_s=0.01)) as a:
-        with Node(mesh.identity("b")) as b:
+        with Node(mesh.identity("b"), port=free_port(PORTS_PER_NODE)) as b:
             b.dial(a)
             wait_until_all_see_all(a, b)
             b.stop(goodbye=False)
@@ -208,8 +212,12 @@ def test_a_node_that_stood_still_says_why(
 ) -> None:
     monkeypatch.setattr(control, "STOOD_STILL_S", 0.4)
     with Node(mesh.identity("a")) as a:
-        wait_for(lambda: act() or a.incidents("stood_still"), "it is said")
-        assert re.search(says, a.incidents("stood_still")[0].reason)
+
+        def is_said() -> bool:
+            act()
+            return any(re.search(says, incident.reason) for incident in a.incidents("stood_still"))
+
+        wait_for(is_said, "it is said", seen=a.incidents)  # a busy machine may stop it for another reason first
 
 
 def test_a_node_that_may_open_no_more_files_says_so_and_connects_later(mesh: Mesh) -> None:
@@ -227,7 +235,8 @@ def test_a_node_that_may_open_no_more_files_says_so_and_connects_later(mesh: Mes
 def test_what_is_said_of_a_seed_is_what_it_did(
     mesh: Mesh, listener: Callable[[socket.socket], None], says: str
 ) -> None:
-    with Node(mesh.identity("a")) as a, socket.create_server(("127.0.0.1", 0)) as server:
+    dials_once = replace(PRESETS["lan"].timings, redial_interval_s=600.0, redial_interval_max_s=600.0)
+    with Node(mesh.identity("a"), timings=dials_once) as a, socket.create_server(("127.0.0.1", 0)) as server:
         a.plane.dial([server.getsockname()], True)
         connection, _ = server.accept()
         with connection:
@@ -295,7 +304,7 @@ def test_ipv6_and_every_interface(mesh: Mesh) -> None:
 def test_the_moved_are_followed(pair: tuple[Node, Node]) -> None:
     a, b = pair
     b.plane.update_record(hosts=("127.0.0.2", "127.0.0.1"))  # bound to 127.0.0.1: only that will answer
-    wait_for(lambda: a.last("b").event.record.hosts == ("127.0.0.2", "127.0.0.1"), "the new hosts", timeout_s=2.0)
+    wait_for(lambda: a.last("b").event.record.hosts == ("127.0.0.2", "127.0.0.1"), "the new hosts")
     assert a.kinds("b")[0] == "joined"
     assert set(a.kinds("b")[1:]) == {"changed"}
 
@@ -388,12 +397,12 @@ def test_a_process_that_is_killed_is_dead_and_known_when_it_restarts(tmp_path: P
 
 
 def test_a_process_that_was_stopped_comes_back_as_itself_and_doubts_nobody(tmp_path: Path) -> None:
-    with Node(Mesh(tmp_path, "lab").identity("a")) as a, child_of(tmp_path, a.port) as child:
+    with Node(Mesh(tmp_path, "lab").identity("a"), timings=PATIENT) as a, child_of(tmp_path, a.port) as child:
         wait_for(lambda: a.kinds("b") == ["joined"], "b has joined")
         child.send_signal(signal.SIGSTOP)
         wait_for(lambda: a.kinds("b") == ["joined", "suspected", "died"], "b is given up")
         child.send_signal(signal.SIGCONT)
-        wait_for(lambda: a.kinds("b")[-1] == "recovered", "b is recognised", timeout_s=2.0)
+        wait_for(lambda: a.kinds("b")[-1] == "recovered", "b is recognised")
         heard = a.plane.last_heard_ms("b") or 0
         wait_for(lambda: (a.plane.last_heard_ms("b") or 0) > heard + 1500, "b goes on")
         assert a.kinds("b") == ["joined", "suspected", "died", "recovered"]

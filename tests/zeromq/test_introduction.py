@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from tests.integration.meshes import in_loop, until
-from tests.zeromq.mesh import Mesh, Node, deaf_port, wait_until_all_see_all
+from tests.zeromq.mesh import PATIENCE_S, Mesh, Node, deaf_port, wait_until_all_see_all
 from zmesh.errors import InvitationError
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder
 from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
 from zmesh.security.keystore import StoredNode
-from zmesh.zeromq import planes
+from zmesh.wire.control import decode_answer
+from zmesh.zeromq import introduction, planes
+from zmesh.zeromq.connections import Resolver
 from zmesh.zeromq.introduction import enrol, renew
 from zmesh.zeromq.planes import CertificateRenewal
 
@@ -43,7 +47,7 @@ def invitation_to(mesh: Mesh, *addresses: str) -> Invitation:
 
 def test_the_enrolled_can_join_at_once(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
     invitation = invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}")
-    enrolled = enrol(invitation, "laptop", NodeKeys.generate(), 10.0)
+    enrolled = enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S)
     assert enrolled.name == "laptop"
     keystore = Keystore(tmp_path / "joiner", "lab")
     keystore.save_enrolled(enrolled)
@@ -59,26 +63,44 @@ def test_addresses_are_asked_in_parallel(mesh: Mesh, founder: Node) -> None:
     with deaf_port() as (host, port):
         others = (f"tcp://{host}:{port}", "tcp://no.such.host.invalid:7650", "tcp://127.0.0.1:1")
         invitation = invitation_to(mesh, *others, f"tcp://localhost:{founder.port}")
-        assert enrol(invitation, "laptop", NodeKeys.generate(), 10.0).name == "laptop"
+        assert enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S).name == "laptop"
 
 
 def test_an_invitation_is_good_for_one(mesh: Mesh, founder: Node) -> None:
     invitation = invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}")
-    enrol(invitation, "laptop", NodeKeys.generate(), 10.0)
+    enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S)
     with pytest.raises(InvitationError, match="used"):
-        enrol(invitation, "thief", NodeKeys.generate(), 10.0)
+        enrol(invitation, "thief", NodeKeys.generate(), PATIENCE_S)
     assert founder.plane.statistics().incidents == {"refused_introduction": 1}
 
 
-def test_a_member_without_the_authority_cannot_enrol_and_the_founder_beside_it_does(mesh: Mesh, founder: Node) -> None:
+def let_time_run_out_at_the_first_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers: list[bytes] = []
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + len(answers) * PATIENCE_S)
+    monkeypatch.setattr(introduction, "decode_answer", lambda frame: answers.append(frame) or decode_answer(frame))
+    monkeypatch.setattr(introduction, "time", clock)
+
+
+def test_a_member_without_the_authority_cannot_enrol_and_the_founder_beside_it_does(
+    mesh: Mesh, founder: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with Node(mesh.identity("b")) as other:
         addresses = [f"tcp://127.0.0.1:{node.port}" for node in (other, founder)]
-        assert enrol(invitation_to(mesh, *addresses), "laptop", NodeKeys.generate(), 10.0).name == "laptop"
+        assert enrol(invitation_to(mesh, *addresses), "laptop", NodeKeys.generate(), PATIENCE_S).name == "laptop"
+        let_time_run_out_at_the_first_answer(monkeypatch)
         with pytest.raises(InvitationError, match="does not hold the mesh authority"):
-            enrol(invitation_to(mesh, addresses[0]), "tablet", NodeKeys.generate(), 1.0)
+            enrol(invitation_to(mesh, addresses[0]), "tablet", NodeKeys.generate(), PATIENCE_S)
 
 
-def test_nobody_there_is_said_with_the_addresses(mesh: Mesh) -> None:
+def test_nobody_there_is_said_with_the_addresses(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = Resolver.resolve
+
+    def resolve_in_time(resolver: Resolver, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
+        done = threading.Event()
+        resolve(resolver, host, lambda found, error: answer(found, error) or done.set())
+        assert done.wait(PATIENCE_S)
+
+    monkeypatch.setattr(Resolver, "resolve", resolve_in_time)
     addresses = ("tcp://127.0.0.1:1", "tcp://no.such.host.invalid:7650")
     told = r"tcp://127\.0\.0\.1:1: connection refused; tcp://no\.such\.host\.invalid:7650: cannot look up .*firewalls"
     with pytest.raises(InvitationError, match=told) as caught:
@@ -106,7 +128,8 @@ def test_an_abandoned_enrolment_ends_soon(mesh: Mesh) -> None:
     assert len(asked) == 3
 
 
-def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path) -> None:
+def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(introduction, "PROBE_TIMEOUT_S", PATIENCE_S)
     other = Mesh(tmp_path / "other", "other")
     with Node(other.identity("x"), authority=other.authority) as stranger:
         with pytest.raises(InvitationError, match="no node of this mesh"):
@@ -177,10 +200,10 @@ def test_one_whose_certificate_has_ended_needs_an_invitation(mesh: Mesh, founder
         "laptop", machine.keys.curve_public, machine.keys.signing_public, now_ms() - 366 * DAY_MS
     )
     with pytest.raises(InvitationError, match="expired"):
-        renew(invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}"), replace(machine, certificate=chain), 5.0)
+        renew(invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}"), replace(machine, certificate=chain), PATIENCE_S)
 
 
 def test_nobody_is_certified_by_the_certificate_of_another(mesh: Mesh, founder: Node) -> None:
     thief = StoredNode("b", NodeKeys.generate(), mesh.identity("b").certificate)
     with pytest.raises(InvitationError, match="for another key"):
-        renew(invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}"), thief, 5.0)
+        renew(invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}"), thief, PATIENCE_S)

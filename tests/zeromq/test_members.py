@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -73,8 +74,10 @@ def test_a_goodbye_reaches_a_steward_that_there_is_no_connection_to(wide: list[N
     pairs = [(node.name, steward) for node in wide for steward in view.stewards() if steward != node.name]
     leaver, steward = next(pair for pair in pairs if pair[1] not in view.neighbours(pair[0]))
     links = loop_of(by_name[leaver]).links
+    closed = threading.Event()
     loop_of(by_name[leaver]).call(lambda: links.close(steward))
-    wait_for(lambda: steward not in links.open_links, "the connection is closed")
+    loop_of(by_name[leaver]).call(closed.set)
+    wait_for(closed.is_set, "the connection is closed")
     heard = by_name[steward].plane.last_heard_ms(leaver) or 0
     by_name[leaver].stop(goodbye=True)
     wait_for(lambda: (by_name[steward].plane.last_heard_ms(leaver) or 0) > heard, "the steward is told")

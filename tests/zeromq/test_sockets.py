@@ -15,10 +15,11 @@ from pathlib import Path
 import pytest
 import zmq
 
+from perf._servers import free_port
 from tests.integration.processes import ROOT
 from tests.namespaces import Machine, MachineFactory
 from tests.zeromq.mesh import Mesh, Node
-from zmesh.config import DEFAULT_PORT
+from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError
 from zmesh.ports import PeerAddress, SharedPlaneState
 from zmesh.security import Identity
@@ -69,12 +70,20 @@ def context() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
         yield context
 
 
-def test_the_first_free_block_is_found(context: zmq.Context[zmq.Socket[bytes]], identity: Identity) -> None:
+@pytest.fixture
+def default_port(monkeypatch: pytest.MonkeyPatch) -> int:
+    """The first of two blocks that no other process takes or gives up meanwhile."""
+    port = free_port(10 + PORTS_PER_NODE)
+    monkeypatch.setattr("zmesh.zeromq.sockets.DEFAULT_PORT", port)
+    return port
+
+
+def test_the_first_free_block_is_found(
+    context: zmq.Context[zmq.Socket[bytes]], identity: Identity, default_port: int
+) -> None:
     first = bind_port_block(context, identity, "127.0.0.1", None)
     second = bind_port_block(context, identity, "127.0.0.1", None)
-    assert first.base_port >= DEFAULT_PORT
-    assert (first.base_port - DEFAULT_PORT) % 10 == 0
-    assert second.base_port > first.base_port
+    assert (first.base_port, second.base_port) == (default_port, default_port + 10)
     for offset, bound in enumerate((first.introduction, first.control, first.data, first.publish)):
         assert bound.getsockopt(zmq.LAST_ENDPOINT) == f"tcp://127.0.0.1:{first.base_port + offset}".encode()
         assert bound.getsockopt(zmq.CURVE_SERVER) == 1
@@ -84,22 +93,12 @@ def test_the_first_free_block_is_found(context: zmq.Context[zmq.Socket[bytes]], 
 
 
 def test_a_block_with_one_port_taken_is_passed_over(
-    context: zmq.Context[zmq.Socket[bytes]], identity: Identity
+    context: zmq.Context[zmq.Socket[bytes]], identity: Identity, default_port: int
 ) -> None:
-    with socket.socket() as other:
-        other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        base = next(base for base in range(DEFAULT_PORT, DEFAULT_PORT + 1000, 10) if occupies(other, base + 2))
+    with socket.create_server(("127.0.0.1", default_port + 2)):
         found = bind_port_block(context, identity, "127.0.0.1", None)
-        assert found.base_port != base
+        assert found.base_port == default_port + 10
         found.close()
-
-
-def occupies(other: socket.socket, port: int) -> bool:
-    with suppress(OSError):  # another program has it, and so its block is passed over as well
-        other.bind(("127.0.0.1", port))
-        other.listen()
-        return True
-    return False
 
 
 def test_the_options_given_are_set(context: zmq.Context[zmq.Socket[bytes]], identity: Identity) -> None:
@@ -152,12 +151,10 @@ async def _told_of(context: zmq.Context[zmq.Socket[bytes]]) -> list[str]:
         server.bind(endpoint)
         return server
 
-    with listening("tcp://127.0.0.1:*") as server:
-        endpoint = server.getsockopt_string(zmq.LAST_ENDPOINT)
-        server.unbind(endpoint)
-        async with asyncio.timeout(20):
-            transport.open(endpoint, public)
-            told.append(await news.get())
+    endpoint = f"tcp://127.0.0.1:{free_port()}"
+    async with asyncio.timeout(20):
+        transport.open(endpoint, public)
+        told.append(await news.get())
     for _ in range(2):
         with listening(endpoint):
             async with asyncio.timeout(20):

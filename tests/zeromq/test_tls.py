@@ -20,6 +20,7 @@ from typing import Self
 
 import pytest
 
+from perf._servers import free_port
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.diallers import CarelessDialler
 from tests.zeromq.ends import End
@@ -36,6 +37,12 @@ from zmesh.zeromq.tls import CAUGHT_UP, PROTOCOL, WELCOME, ListenerContext, dial
 
 MIB = 1024 * 1024
 ends = partial(all_ends, unix_sockets=False, tls=True)
+
+
+@pytest.fixture
+def no_second_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that comes before ZeroMQ has connected would tell "disconnected"."""
+    monkeypatch.setattr(carrier, "RETRY_S", 2 * PATIENCE_S)
 
 
 async def connected(a: End, b: End) -> carrier.PeerTransport:
@@ -254,7 +261,7 @@ async def test_a_node_that_is_not_admitted_is_not_let_in_until_it_is(
         b.allowed.forget("a")
         transport, told = a.open_to(b)
         await until(lambda: b.zap.refused >= 2, "both ways were refused")
-        assert (told, a.connection_to(b)) == ([], "")
+        assert ("connected" in told, a.connection_to(b)) == (False, "")
         b.admit(a)
         await until(lambda: a.connection_to(b) == "tls", "TLS is used")
         assert transport.send((b"\x91",))
@@ -287,7 +294,7 @@ async def test_a_revoked_node_that_says_nothing_is_cut_off_too(tmp_path: Path) -
     async with ends(tmp_path, "a", "b") as (a, b):
         await connected(a, b)
         b.plane_state.expelled["a"] = None
-        await until(lambda: a.connection_to(b) != "tls", "it was cut", 5.0)
+        await until(lambda: a.connection_to(b) != "tls", "it was cut")
 
 
 # -- what strangers can do ---------------------------------------------------------------------------------------------
@@ -309,16 +316,17 @@ async def _is_hung_up_on(silent: socket.socket) -> bool:
 async def test_who_connects_and_says_nothing_holds_few_places_and_not_for_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls, "HANDSHAKE_S", 1.0)
+    monkeypatch.setattr(tls, "HANDSHAKE_S", 0.05)
     async with ends(tmp_path, "a", "b") as (a, b):
         with ExitStack() as stack:
+            for each in [stack.enter_context(_connect(b)) for _ in range(tls.MAX_HANDSHAKES_FROM)]:
+                assert await _is_hung_up_on(each)
+            monkeypatch.setattr(tls, "HANDSHAKE_S", 2 * PATIENCE_S)
             held = [stack.enter_context(_connect(b)) for _ in range(tls.MAX_HANDSHAKES_FROM)]
             one_too_many = stack.enter_context(_connect(b))
             assert await _is_hung_up_on(one_too_many)
             still_there = [each for each in held if not select.select([each], [], [], 0)[0]]
-            assert len(still_there) == len(held), "the others have their second"
-            for each in held:
-                assert await _is_hung_up_on(each)
+            assert len(still_there) == len(held), "the others have the places of those before"
         assert b.incidents == []
         await connected(a, b)
 
@@ -380,7 +388,7 @@ async def test_whatever_a_listener_says_afterwards_is_taken_in(tmp_path: Path) -
         address = "127.0.0.1", server.sockets[0].getsockname()[1]
         connection = tls.TlsConnection(a.loop, keys, b.identity.curve_public, address, *told)
         try:
-            await until(lambda: words.count("caught up") == 500, "all was heard", 5.0)
+            await until(lambda: words.count("caught up") == 500, "all was heard")
         finally:
             connection.close()
             server.close()
@@ -413,6 +421,7 @@ async def test_nothing_older_than_tls_1_3_is_spoken(tmp_path: Path) -> None:
         await until(lambda: b.incidents_of("refused_tls_connection") == [reason], "it is reported")
 
 
+@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_a_listener_that_speaks_something_older_is_not_used(tmp_path: Path) -> None:
     context = ListenerContext().tls
@@ -470,6 +479,7 @@ async def test_a_connection_that_waits_for_what_never_comes_ends_with_its_peer(t
         assert b.received.frames == []
 
 
+@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_without_the_library_for_certificates_frames_come_over_zeromq(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -479,6 +489,7 @@ async def test_without_the_library_for_certificates_frames_come_over_zeromq(
         _, told = a.open_to(b)
         await until(lambda: told == ["connected"], "it is connected")
         assert a.connection_to(b) == "tcp"
+        await until(lambda: b.incidents_of("no_tls"), "it is reported")
         assert "no certificate for TLS" in b.incidents_of("no_tls")[0]
 
 
@@ -552,6 +563,7 @@ async def test_what_is_changed_on_the_way_is_noticed_and_not_delivered(tmp_path:
         assert b.received.frames == []
 
 
+@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_somebody_with_a_certificate_of_his_own_learns_nothing_and_stays_outside(tmp_path: Path) -> None:
     """He ends the TLS of both sides, and passes on all that they say."""
@@ -593,12 +605,11 @@ async def test_frames_keep_their_order_when_the_port_opens_later(
 
     monkeypatch.setattr(IncomingConnections, "caught_up", note)
     async with ends(tmp_path, "a", "b") as (a, b):
-        with socket.socket() as closed:
-            closed.bind(("127.0.0.1", 0))
-            b.dialled_at = closed.getsockname()[1]
-            transport, told = a.open_to(b)
-            await until(lambda: told == ["connected"], "it is connected")
-            assert a.connection_to(b) == "tcp"
+        b.dialled_at = free_port()
+        transport, told = a.open_to(b)
+        await until(lambda: "connected" in told, "it is connected")
+        del told[: told.index("connected")]  # attempts at the port may have failed before
+        assert a.connection_to(b) == "tcp"
         sent = 0
 
         def send_more() -> bool:

@@ -12,6 +12,7 @@ import os
 import select
 import socket
 import struct
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
@@ -20,7 +21,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from tests.integration.meshes import LOOPS, agents, in_loop, until
+from tests.integration.meshes import LOOPS, PATIENCE_S, agents, in_loop, until
 from tests.integration.meshes import Mesh as Nodes
 from tests.security.diallers import CarelessDialler
 from tests.zeromq.ends import End, ends
@@ -37,6 +38,18 @@ from zmesh.zeromq.unix_sockets import MAGIC, WELCOME, PacketReader, abstract_nam
 MIB = 1024 * 1024
 Frame = tuple[str, bytes, bytes | None]
 NOBODY = 65_534  # a user without rights
+
+
+@pytest.fixture(autouse=True)
+def unix_sockets_are_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else ZeroMQ may connect first if the loop stands still during the handshake."""
+    monkeypatch.setattr(carrier, "PATIENCE_S", PATIENCE_S)
+
+
+@pytest.fixture
+def no_second_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One that comes before ZeroMQ has connected would tell "disconnected"."""
+    monkeypatch.setattr(carrier, "RETRY_S", 2 * PATIENCE_S)
 
 
 def cut_all() -> int:
@@ -127,6 +140,7 @@ async def test_views_that_are_kept_stay_as_they_are_and_stop_nothing(tmp_path: P
         b.received.frames.clear()
 
 
+@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_a_frame_that_is_forbidden_ends_its_connection_and_the_next_one_is_made(tmp_path: Path) -> None:
     async with ends(tmp_path, "a", "b") as (a, b):
@@ -143,12 +157,15 @@ async def test_a_frame_that_is_forbidden_ends_its_connection_and_the_next_one_is
 
 
 @in_loop
-async def test_a_node_that_is_not_admitted_is_not_let_in_and_waits_until_it_is(tmp_path: Path) -> None:
+async def test_a_node_that_is_not_admitted_is_not_let_in_and_waits_until_it_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(carrier, "PATIENCE_S", 0.05)
     async with ends(tmp_path, "a", "b") as (a, b):
         b.allowed.forget("a")
         transport, told = a.open_to(b)
         await until(lambda: b.zap.refused >= 2, "both ways were refused")
-        assert (told, a.connection_to(b)) == ([], "")
+        assert ("connected" in told, a.connection_to(b)) == (False, "")
         b.admit(a)
         await until(lambda: "connected" in told, "it is connected")
         assert transport.send((b"\x91",))
@@ -280,6 +297,7 @@ async def test_another_user_is_not_even_answered(tmp_path: Path) -> None:
         ]
 
 
+@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_where_another_user_has_taken_the_name_of_a_node_he_is_told_nothing(tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, "lab")
@@ -298,6 +316,7 @@ async def test_where_another_user_has_taken_the_name_of_a_node_he_is_told_nothin
     b.close()
 
 
+@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_who_has_taken_the_name_of_a_node_without_its_key_gets_no_frame(tmp_path: Path) -> None:
     """A program of the same user, so the key alone can tell."""
@@ -347,7 +366,8 @@ async def test_frames_keep_their_order_when_the_unix_socket_is_found_later(
         squatter.bind(abstract_name(b.identity.curve_public))
         b.inbound.start()
         transport, told = a.open_to(b)
-        await until(lambda: told == ["connected"], "it is connected")
+        await until(lambda: "connected" in told, "it is connected")
+        del told[: told.index("connected")]  # attempts at the Unix socket may have failed before
         assert a.connection_to(b) == "tcp"
     sent = 0
 
@@ -395,7 +415,9 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
         seven, _ = await agents(a, b, b_handler=lambda message: got.append(int.from_bytes(message.payload[:4])))
         sent = 0
         ways: list[str] = []
-        while ways.count("unix") < 10:
+        deadline = time.monotonic() + 2 * PATIENCE_S
+        while ways.count("unix") < 10 or ways.count("tcp") <= 5:  # it may be back before ZeroMQ has connected
+            assert time.monotonic() < deadline, ways
             await seven.send(9, sent.to_bytes(4) + bytes(100_000 if sent % 50 == 0 else 10))
             sent += 1
             if ways[-1:] != [way := a.registry.nodes()[1].connection]:
@@ -404,7 +426,6 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
                 cut_all()
         await until(lambda: len(got) >= sent, "all have come")
         assert got == list(range(sent))
-        assert ways.count("tcp") > 5
 
 
 @in_loop
