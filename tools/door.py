@@ -35,11 +35,11 @@ import msgspec
 from zmesh.config import COMMON_SETTINGS, PLAIN_SETTINGS, NetworkConfig, chosen_elsewhere
 from zmesh.errors import ConfigurationError, NetworkError
 from zmesh.tools.console import Console, ExitCode, Report, complain, output_lost, run_program
-from zmesh.tools.door_socket import DOOR, is_of_this_user, short_name
+from zmesh.tools.door_socket import DOOR, is_of_this_user, is_stopped, short_name
 from zmesh.tools.loading import loading
 
 VERSION: Final = 1
-GREETING_S: Final = 1.0  # a node that does not greet within this time is stopped, or too busy
+GREETING_S: Final = 10  # a node that does not greet within this time is blocked by a handler
 READ_BYTES: Final = 64 * 1024
 MAX_MESSAGE_BYTES: Final = 128 * 1024 * 1024  # a payload has at most 64 MiB
 SETTINGS: Final = ("home", "mesh", "config")  # they identify the mesh and its nodes
@@ -92,13 +92,23 @@ def _greet(connection: socket.socket, path: Path) -> _Answers | None:
     Errors are only ignored here. Once a node has received a command, the command must not be executed a second time.
     """
     with contextlib.suppress(OSError), short_name(path) as name:
-        connection.settimeout(GREETING_S)
+        connection.settimeout(1.0)
         connection.connect(name)
-        if is_of_this_user(connection):
-            answers = _Answers(connection)
-            if next(answers, None) == ["zmesh", VERSION]:
-                connection.settimeout(None)
-                return answers
+        answers = _Answers(connection)
+        if is_of_this_user(connection) and _greeting(connection, answers) == ["zmesh", VERSION]:
+            connection.settimeout(None)
+            return answers
+    return None
+
+
+def _greeting(connection: socket.socket, answers: _Answers) -> list[Any] | None:
+    """Wait for a node that is busy, since some commands need it, but not for one that is stopped."""
+    for _ in range(GREETING_S):
+        try:
+            return next(answers, None)
+        except TimeoutError:
+            if is_stopped(connection):
+                break
     return None
 
 

@@ -51,6 +51,20 @@ def silent_node(config: NetworkConfig) -> str:
 
 def is_of_this_user(connection: Any) -> bool:
     """Whether the process at the other end has the same user, according to the kernel."""
+    return _peer_of(connection)[1] == os.geteuid()
+
+
+def is_stopped(connection: Any) -> bool:
+    """Whether a signal has stopped the process at the other end, as Ctrl-Z does."""
+    try:
+        status = Path(f"/proc/{_peer_of(connection)[0]}/status").read_bytes()
+    except OSError:  # it runs in another container
+        return False
+    return b"\nState:\tT" in status
+
+
+def _peer_of(connection: Any) -> tuple[int, int]:
+    """The ids of the process at the other end, and of its user."""
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    _, user, _ = struct.unpack("3i", credentials)
-    return bool(user == os.geteuid())
+    process, user, _ = struct.unpack("3i", credentials)
+    return process, user

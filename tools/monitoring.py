@@ -16,7 +16,7 @@ import msgspec
 
 import zmesh
 from zmesh.config import nearest
-from zmesh.errors import NetworkError, RequestTimeout, UsageError
+from zmesh.errors import NetworkError, UsageError
 from zmesh.model import Capability, NodeStatus, now_ms
 from zmesh.tools.commands import CommandContext, parse_destination
 from zmesh.tools.console import Report
@@ -84,7 +84,7 @@ async def bench(
         until = time.monotonic() + duration
 
         async def ask() -> None:
-            while (began := time.monotonic()) < until:
+            while (began := time.monotonic()) < until or not (samples_s or failures):
                 try:
                     await agent.request(to, bytes(size), timeout_s=context.timeout_s)
                 except NetworkError as error:
@@ -96,7 +96,7 @@ async def bench(
         await asyncio.gather(*(ask() for _ in range(at_once)))
         took_s = time.monotonic() - began
     if not samples_s:
-        raise failures[0] if failures else RequestTimeout("nothing was answered")
+        raise failures[0]
     rate, times = len(samples_s) / took_s, percentiles(samples_s)
     spread = ", ".join(f"{name.removesuffix('_ms')} {value:.2f} ms" for name, value in times.items())
     lines = [f"{rate:,.0f} answers a second, {len(failures):,} requests failed; {spread}"]

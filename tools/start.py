@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import os
+import signal
+
 from zmesh.tools.loading import loading
 
 
 def zmesh() -> int:
     """Run ``zmesh``. Returns the exit code."""
     with loading():
+        from zmesh.tools.console import ExitCode
         from zmesh.tools.door import main
-    return main()
+    try:
+        return main()
+    except KeyboardInterrupt:  # a second one, while the first was handled
+        return ExitCode.INTERRUPTED
+    finally:  # a further one would print a traceback while Python exits
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(
+                signal.SIGINT, lambda *_: os._exit(ExitCode.INTERRUPTED)
+            )
 
 
 def zmesh_node() -> int:

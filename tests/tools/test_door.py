@@ -181,6 +181,23 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
             node.signal(signal.SIGCONT)
 
 
+def test_a_node_that_is_busy_is_waited_for(tmp_path: Path) -> None:
+    """Else the command would join by itself, and say that no node runs."""
+    door = tmp_path / "default" / "nodes" / "desk" / "door"
+    door.parent.mkdir(parents=True)
+    with short_name(door) as name, socket.socket(socket.AF_UNIX) as node:
+        node.bind(name)
+        node.listen()
+        node.settimeout(PATIENCE_S)
+        with Program(command("zmesh", "ready"), home=tmp_path), node.accept()[0] as connection:
+            connection.settimeout(1.5)
+            with pytest.raises(TimeoutError):
+                connection.recv(1)
+            connection.settimeout(PATIENCE_S)
+            connection.sendall(b"\x92\xa5zmesh\x01")
+            assert b"ready" in connection.recv(1000)
+
+
 GREETED = """
 import os, socket, sys
 os.setuid(int(sys.argv[2]))

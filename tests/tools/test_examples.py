@@ -121,7 +121,7 @@ def test_sensors_are_watched_by_a_pattern_with_their_last_values(tmp_path: Path)
         with Program(example("sensors", "watch", "sensors.*.temp"), home=tmp_path, more=UNBUFFERED) as watcher:
             assert watcher.line("sensors.hall.temp").endswith("(retained)")
             assert watcher.line("sensors.roof.temp").endswith("(retained)")
-            watcher.expect(lambda e: "hall.temp" in e.get("text", "") and "before" not in e["text"])
+            watcher.expect(lambda e: "hall.temp" in e.get("text", "") and "retained" not in e["text"])
             watcher.signal(signal.SIGINT)
             assert watcher.wait() == (0, "")
 
