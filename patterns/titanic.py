@@ -350,6 +350,9 @@ class TitanicMachine(PatternMachine[DiskJob]):
         effects = [
             effect for name, part in self._parts.items() for effect in self._translate(now, name, part.start(now))
         ]
+        for name, caller in self._callers.items():  # answers to the sockets of an earlier start never arrive
+            effects += self._translate(now, name, caller.client.cancel(now, 0))
+            self._put_back(caller)
         return [*effects, *self._ask_services(now)]
 
     def receive(self, now: float, socket: str, frames: Frames) -> Effects:
@@ -482,11 +485,14 @@ class TitanicMachine(PatternMachine[DiskJob]):
     def _retry_later(self, now: float, caller: _Caller) -> Effects:
         self._retry_at[caller.service] = now + self._retry_s
         self._available.pop(caller.service, None)
+        self._put_back(caller)
+        return self._ask_services(now)
+
+    def _put_back(self, caller: _Caller) -> None:
         if caller.request_id in self._states:
             self._change_state(caller.request_id, StoredRequestEvent.FAIL)
             self._waiting.setdefault(caller.service, deque()).appendleft(caller.request_id)
         caller.request_id, caller.is_checking, caller.answer = b"", False, []
-        return self._ask_services(now)
 
     def _add(self, request_id: bytes, service: bytes) -> None:
         self._states[request_id] = STATES.first

@@ -64,7 +64,10 @@ class Talk:
         self._store = store
         self.machine = TitanicMachine(new_id, random.Random(1), callers=1, retry_s=5.0)
         self.broker: list[tuple[str, list[bytes]]] = []
-        self.machine.restore(store.unanswered())
+        self.open()
+
+    def open(self) -> None:
+        self.machine.restore(self._store.unanswered())
         self._perform(0.0, self.machine.start(0.0))
 
     def _perform(self, now: float, effects: list[Effect[DiskJob]]) -> None:
@@ -171,6 +174,14 @@ def test_unanswered_requests_are_sent_again_after_a_restart(store: TitanicStore)
     talk = Talk(store)
     talk.ask("titanic.request", b"echo", b"x")
     assert Talk(store).asked() == [b"mmi.service", b"echo"]
+
+
+def test_a_server_that_is_opened_again_does_not_wait_for_answers_to_its_old_sockets(store: TitanicStore) -> None:
+    talk = Talk(store)
+    talk.ask("titanic.request", b"echo", b"x")
+    assert talk.asked() == [b"mmi.service", b"echo"]
+    talk.open()
+    assert talk.asked() == [b"mmi.service", b"echo"]
 
 
 # -- the disk ----------------------------------------------------------------------------------------------------------
