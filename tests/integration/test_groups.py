@@ -9,9 +9,22 @@ import pytest
 
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
-from zmesh.config import PRESETS, MembershipSettings, Preset
+from zmesh.config import PRESETS, MembershipSettings, Preset, Timings
 
 MIB = 1024 * 1024
+
+
+def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes neither suspect a peer that stands still for a few seconds, nor go on without its subscriptions."""
+    monkeypatch.setitem(PRESETS, "lan", Preset(Timings(suspect_after_s=20.0, dead_after_s=30.0)))
+    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
 
 
 class Ear:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
+from tests.integration.test_groups import be_patient
 from zmesh import Capability, NodeStatus
 from zmesh import RegistryEventKind as Kind
 from zmesh.core.membership.messages import AgentRecord
@@ -19,6 +20,11 @@ from zmesh.registry.registry import AgentIndex
 
 OFTEN_S = 0.01
 WORK = Capability("work")
+
+
+@pytest.fixture(autouse=True)
+def _patient_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
 
 
 class Patient:
@@ -168,8 +174,11 @@ async def test_health_is_told_once_for_each_change(home: Path) -> None:
         agent = await a.register_agent(1, ["work"], health=patient.often(timeout_s=PATIENCE_S))
         await everywhere(mesh, 1, NodeStatus.INACTIVE)
         await agent.close()
-        patient.outcome = True
+        # Changes that follow each other closely may reach b as one, so it sees each step before the next.
+        await until(lambda: status_on(b, 1) is None, "b knows that it is closed")
+        patient.outcome = False
         agent = await a.register_agent(1, ["work"], health=patient.often())
+        await everywhere(mesh, 1, NodeStatus.INACTIVE)
         for outcome, status in ((True, NodeStatus.ACTIVE), (False, NodeStatus.INACTIVE), (True, NodeStatus.ACTIVE)):
             patient.outcome, before = outcome, patient.asked
             await everywhere(mesh, 1, status)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import random
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
@@ -50,8 +51,9 @@ def malformed_frames() -> Iterator[tuple[bytes, ...]]:
     for length in range(len(whole)):
         yield (whole[:length],)
     yield (whole + b"\0",)
+    chance = random.Random(0)  # some garbage would be a frame of another version
     for number in range(20):
-        yield (os.urandom(1 + number * 50),)
+        yield (chance.randbytes(1 + number * 50),)
     for index in range(1, len(frame())):
         for value in WRONG_VALUES:
             if (index, value) not in RIGHT_IN_HEADER:
@@ -124,25 +126,28 @@ class Traffic:
     def __init__(self, a: zmesh.AgentNetwork, b: zmesh.AgentNetwork) -> None:
         self._nodes = (a, b)
         self._stop = False
+        self._answered = 0
 
     async def __aenter__(self) -> None:
         a, b = self._nodes
         _, nine = await agents(a, b, handler=lambda message: message.payload[::-1])
         self._task = asyncio.create_task(self._talk(nine))
+        await until(lambda: self._answered > 10 or self._task.done(), "they talk")
 
     async def __aexit__(self, *_: object) -> None:
+        before = self._answered
+        await until(lambda: self._answered > before + 10 or self._task.done(), "they still talk")
         self._stop = True
-        assert await self._task > 10
+        await self._task
         for node in self._nodes:
             assert node.statistics().frames_resent == 0, "an honest node's connection was cut"
 
-    async def _talk(self, nine: zmesh.Agent) -> int:
-        count = 0
+    async def _talk(self, nine: zmesh.Agent) -> None:
         while not self._stop:
-            count += 1
-            answer = await nine.request(7, b"honest %d" % count, timeout_s=PATIENCE_S)
-            assert answer.payload == (b"honest %d" % count)[::-1]
-        return count
+            question = b"honest %d" % self._answered
+            answer = await nine.request(7, question, timeout_s=PATIENCE_S)
+            assert answer.payload == question[::-1]
+            self._answered += 1
 
 
 def told(network: zmesh.AgentNetwork, source: str) -> list[str]:
@@ -279,8 +284,9 @@ async def test_a_part_that_is_too_large_is_not_even_read(home: Path) -> None:
 
 
 @in_loop
-async def test_a_member_cannot_speak_for_another(home: Path) -> None:
+async def test_a_member_cannot_speak_for_another(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever a frame says of itself, its sender is who the connection was authenticated for."""
+    monkeypatch.setattr("zmesh.messaging.gate.UNKNOWN_S", 0.1)  # the record that it waits for never comes
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         heard: list[zmesh.AgentMessage] = []

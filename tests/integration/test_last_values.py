@@ -10,10 +10,15 @@ import pytest
 
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, read, until
-from tests.integration.test_groups import Ear
+from tests.integration.test_groups import Ear, be_patient
 from tests.integration.test_subscriptions import groups_at
 from zmesh.messaging.groups import PublishedTopic, Publisher
 from zmesh.messaging.subscriptions import topic_of
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
 
 
 async def publish(agent: zmesh.Agent, group: str, *values: tuple[str, bytes]) -> None:
@@ -114,7 +119,7 @@ async def test_no_gap_and_nothing_twice_while_it_is_published(home: Path, patter
                     await publisher.publish(name, b"%d" % number + bytes(1000))
                 number += 1
                 if number % 10 == 0:
-                    await asyncio.sleep(0)
+                    await asyncio.sleep(0 if number < 20_000 else 0.01)  # never more than is retained
             return number
 
         publishing = asyncio.create_task(go_on())

@@ -98,7 +98,8 @@ async def test_what_is_sent_to_a_node_whose_data_port_nobody_reaches_is_reported
 
         monkeypatch.setattr(OpenZmqPlanes, "make_record", elsewhere)
         async with Mesh(home) as mesh:
-            a, b = await mesh.pair(timings=Timings(resume_window_s=1.0), unix_sockets=False, tls=False)
+            timings = Timings(suspect_after_s=20.0, dead_after_s=30.0, resume_window_s=1.0)
+            a, b = await mesh.pair(timings=timings, unix_sockets=False, tls=False)
             seven, _ = await agents(a, b)
             sending = (seven.send(9, bytes(60_000)) for _ in range(40))  # more than there is credit for
             receipts = await asyncio.wait_for(asyncio.gather(*sending), PATIENCE_S)

@@ -195,11 +195,13 @@ async def test_all_that_wait_for_a_mailbox_get_their_share(home: Path) -> None:
         a, b = await mesh.pair()
         c = await mesh.node("c")
         ten = await b.register_agent(10, mailbox_limit=40)
-        pushers = []
+        senders = []
         for number, node in enumerate((a, b, c)):
             await node.registry.wait_for_agent(10, PATIENCE_S)
-            agent = await node.register_agent(20 + number)
-            pushers += [Pusher(agent, 10), Pusher(agent, 10)]
+            senders.append(await node.register_agent(20 + number))
+            # Nothing holds a sender back while its link connects: it would pile up more than is read below.
+            await (await senders[-1].send(10)).delivered(PATIENCE_S)
+        pushers = [Pusher(agent, 10) for agent in senders for _ in range(2)]
         await until(lambda: all(is_paced(node, 10) for node in (a, b, c)), "all are held back")
         by: dict[str | None, int] = {}
         async with asyncio.timeout(PATIENCE_S):

@@ -9,6 +9,7 @@ import pytest
 
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
+from tests.integration.test_groups import be_patient
 from zmesh import Capability, NodeStatus
 from zmesh import RegistryEventKind as Kind
 from zmesh.registry.registry import WHY_IDLE
@@ -17,13 +18,18 @@ from zmesh.wire.data import AskDrain
 WORK = Capability("work")
 
 
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+
+
 async def who_works(asker: zmesh.Agent, times: int = 6) -> set[int]:
     """Which agents get what is sent to the capability."""
     return {(await asker.request(WORK, b"", timeout_s=PATIENCE_S)).from_agent for _ in range(times)}
 
 
 async def all_work(asker: zmesh.Agent) -> None:
-    """Wait until both get work: a node that is suspected on a busy machine gets none for a moment."""
+    """Wait until both get work."""
     async with asyncio.timeout(PATIENCE_S):
         while await who_works(asker) != {1, 2}:
             pass
@@ -260,7 +266,7 @@ async def test_a_node_can_have_another_one_drained_and_put_back_into_service(hom
             await node.coordinator.singleton("work", lambda name=name: done.append(name))
         await until(lambda: done == ["b"], "b does the work")
         assert not await a.drain(PATIENCE_S, node_id="b")
-        assert statuses(a, "b") == {NodeStatus.MAINTENANCE}
+        await everywhere(NodeStatus.MAINTENANCE, "b", a)
         await until(lambda: done == ["b", "a"], "a does it")
         await a.end_maintenance("b")
         await everywhere(NodeStatus.ACTIVE, "b", a)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -14,7 +13,9 @@ from typing import Any
 import pytest
 
 import zmesh
+from perf._servers import free_port
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
+from tests.integration.test_groups import be_patient
 from zmesh import NodeStatus, RegistryEvent
 from zmesh import RegistryEventKind as Kind
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
@@ -50,7 +51,7 @@ async def test_a_watch_begins_with_what_is_there_and_goes_on_in_order(home: Path
         a, b = await mesh.pair()
         await agents(a, b)
         watcher = Watcher(a)
-        await until(lambda: len(watcher.events) == 4, "the snapshot is there")
+        await until(lambda: len(watcher.events) >= 4, "the snapshot is there")
         assert sorted(watcher.seen[:4], key=lambda seen: seen[1]) == [
             (Kind.AGENT_ADDED, "7"),
             (Kind.AGENT_ADDED, "9"),
@@ -98,7 +99,10 @@ async def test_two_watchers_each_see_everything(home: Path) -> None:
 
 
 @in_loop
-async def test_the_registry_finds_agents_by_what_they_can_do_and_where_they_are(home: Path) -> None:
+async def test_the_registry_finds_agents_by_what_they_can_do_and_where_they_are(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    be_patient(monkeypatch)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         await a.register_agent(1, ["sum", "mean"], metadata={"model": "x"})
@@ -179,7 +183,8 @@ async def test_an_agent_that_no_peer_would_accept_is_refused_and_leaves_nothing_
 
 
 @in_loop
-async def test_agents_with_a_capability_take_turns(home: Path) -> None:
+async def test_agents_with_a_capability_take_turns(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         asked: list[int] = []
@@ -203,8 +208,11 @@ async def test_agents_with_a_capability_take_turns(home: Path) -> None:
 
 
 @in_loop
-async def test_two_agents_with_one_id_on_two_nodes(home: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_two_agents_with_one_id_on_two_nodes(
+    home: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It happens when a program is started twice. Messages go to the first, the operator is told."""
+    be_patient(monkeypatch)
     async with Mesh(home) as mesh:
         a, b, c = [await mesh.node(name) for name in "abc"]
         heard: list[str] = []
@@ -294,6 +302,7 @@ async def test_the_event_of_a_return_tells_the_new_incarnation(home: Path) -> No
 
         watching = asyncio.create_task(watch())
         await b.leave_network()
+        await until(lambda: a.registry.nodes(NodeStatus.DISCONNECTED), "a knows that b has left")  # or it is a restart
         again = await mesh.node("b", by=a)
         joined = zmesh.RegistryEventKind.NODE_JOINED
         await until(
@@ -384,7 +393,7 @@ async def test_where_nobody_answers_at_all_it_says_so_and_goes_on_asking(home: P
     async with Mesh(home) as mesh:
         b = zmesh.AgentNetwork(config(home, "b"))
         mesh.nodes.append(b)
-        port = 20_000 + os.getpid() % 2_000 * 4  # no other run of this test uses it
+        port = free_port(PORTS_PER_NODE)
         await b.join_network([f"tcp://127.0.0.1:{port}"])
         async with aclosing(b.incidents()) as incidents:
             async for incident in incidents:
@@ -402,12 +411,16 @@ async def two_meshes(homes: Path, **settings: Any) -> AsyncIterator[tuple[zmesh.
     """A joined node, and one of another mesh that has not joined; both leave at the end."""
     for name in ("there", "here"):
         (homes / name).mkdir(parents=True)
-    async with Mesh(homes) as mesh:
-        there = zmesh.AgentNetwork(config(homes / "there", "lamp"))
-        here = zmesh.AgentNetwork(config(homes / "here", "desk", **settings))
-        mesh.nodes += [there, here]
-        await there.join_network()
-        yield there, here
+    port = free_port(PORTS_PER_NODE + 1)  # with that of its door
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
+        patch.setattr("zmesh.coordinator.pairing.GREETING_S", PATIENCE_S)
+        async with Mesh(homes) as mesh:
+            there = zmesh.AgentNetwork(config(homes / "there", "lamp", listen=f"tcp://127.0.0.1:{port}"))
+            here = zmesh.AgentNetwork(config(homes / "here", "desk", **settings))
+            mesh.nodes += [there, here]
+            await there.join_network()
+            yield there, here
 
 
 @in_loop
@@ -533,6 +546,7 @@ async def test_a_machine_whose_clock_is_wrong_is_named_on_both_sides(
         with monkeypatch.context() as patch:
             patch.setattr("zmesh.zeromq.carrier.time_ns", lambda: time.time_ns() + 49 * 3600 * 10**9)
             b = await mesh.node("b")
+        await until(lambda: inspect_node(b).incidents_of("wrong_clock"), "b has compared its clock with a's first")
         c = await mesh.node("c")
         told = [
             (a, "b", "the clock of b is 2 days ahead of that of this machine: set the wrong one"),

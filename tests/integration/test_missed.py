@@ -12,19 +12,19 @@ import pytest
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.processes import child, number_payload
-from tests.integration.test_groups import Ear
+from tests.integration.test_groups import Ear, be_patient
 from tests.integration.test_subscriptions import groups_at
 from zmesh.messaging.subscriptions import LocalMembers, topic_of
 from zmesh.testing import inspect_node
 
 KIB = 1024
-patient = until
 
 
 async def miss_some(
-    home: Path, monkeypatch: pytest.MonkeyPatch, group: str | None, wanted: int = 1
-) -> tuple[list[int], list[zmesh.MissedMessages], zmesh.AgentNetwork, list[zmesh.Incident]]:
-    """What agent 9 heard of 400 messages while its handler stood still, and what it was told that it missed."""
+    home: Path, monkeypatch: pytest.MonkeyPatch, group: str | None
+) -> tuple[list[int], list[zmesh.MissedMessages], int, list[zmesh.Incident]]:
+    """What agent 9 heard of 400 messages while its handler stood still, what it was told, and what its node counted."""
+    be_patient(monkeypatch)
     monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", 0.3)
     go_on = asyncio.Event()
     heard: list[int] = []
@@ -46,10 +46,8 @@ async def miss_some(
         feed = groups_at(b).subscriptions.feed("a", topic_of(group))
         await until(lambda: feed.subscriber.known_end > 400, "all has been published, and b knows")
         go_on.set()
-        await until(lambda: len(missed) >= wanted, "it is told")
-        await until(lambda: len(heard) + sum(m.count for m in missed) >= 400, "all are accounted for")
-        assert sum(m.count for m in missed) == b.statistics().lost_topic_gap
-        return heard, missed, b, list(inspect_node(a).incidents)
+        await until(lambda: len(heard) + b.statistics().lost_topic_gap >= 400, "all are accounted for")
+        return heard, missed, b.statistics().lost_topic_gap, list(inspect_node(a).incidents)
 
 
 @pytest.mark.parametrize("group", ["log"])  # of broadcasts, publishers hold the last 4 MiB for whoever comes back
@@ -57,7 +55,8 @@ async def miss_some(
 async def test_a_slow_agent_is_told_exactly_what_it_missed(
     home: Path, monkeypatch: pytest.MonkeyPatch, group: str | None
 ) -> None:
-    heard, missed, _, incidents = await miss_some(home, monkeypatch, group)
+    heard, missed, counted, incidents = await miss_some(home, monkeypatch, group)
+    assert sum(m.count for m in missed) == counted > 0
     assert len(heard) + sum(m.count for m in missed) == 400
     assert heard == sorted(set(heard))
     absent = sorted(set(range(400)) - set(heard))
@@ -70,13 +69,9 @@ async def test_a_slow_agent_is_told_exactly_what_it_missed(
 @in_loop
 async def test_without_the_callback_only_the_counter_knows(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalMembers, "report_missed", lambda *arguments: None)
-    monkeypatch.setattr("tests.integration.test_missed.until", impatient)
-    with pytest.raises(AssertionError, match="it is told"):
-        await miss_some(home, monkeypatch, "log")
-
-
-async def impatient(condition: object, what: str) -> None:
-    await patient(condition, what, patience_s=3.0)
+    _, missed, counted, _ = await miss_some(home, monkeypatch, "log")
+    assert counted > 0
+    assert missed == []
 
 
 @in_loop

@@ -125,9 +125,10 @@ async def test_joins_and_leaves_at_the_same_time_do_no_harm(home: Path, loop: st
 
 
 @in_loop
-async def test_joining_that_is_cancelled_leaves_nothing_open(home: Path) -> None:
+async def test_joining_that_is_cancelled_leaves_nothing_open(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Cancelled at every moment that tells one step of joining from the next, and while it waits for an answer."""
-    unanswered = config(home, "a", bootstrap=("tcp://127.0.0.1:9",))
+    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
+    unanswered = config(home, "a", bootstrap=(f"tcp://127.0.0.1:{free_port()}",))
     for turns in range(0, 120, 3):
         network = zmesh.AgentNetwork(unanswered)
         task = asyncio.create_task(network.join_network())

@@ -13,6 +13,7 @@ import pytest
 import zmesh
 from tests.gateway.gateways import new_token, shown
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
+from tests.integration.test_groups import be_patient
 from zmesh import Capability, Refused
 from zmesh.core.crdt import shard_of
 from zmesh.core.raft.messages import VoteRequest
@@ -58,6 +59,12 @@ nodes = ["hub"]
 may.offer = ["doors"]
 may.administer = true
 """
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+    monkeypatch.setattr("zmesh.coordinator.mesh_policy.ANSWER_S", PATIENCE_S)
 
 
 async def hub_and_phone(mesh: Mesh) -> tuple[zmesh.AgentNetwork, zmesh.AgentNetwork]:
@@ -290,6 +297,7 @@ async def test_what_waits_in_a_mailbox_is_judged_again(home: Path) -> None:
         receipt = await agent.send(2, b"waits")
         asking = asyncio.create_task(agent.request(2, b"waits too"))
         await until(lambda: hub.statistics().messages_delivered == 2, "both wait")
+        await hub.registry.wait_for_agent(7, PATIENCE_S)  # only what a known agent has sent is judged again
         await apply(hub, HOME)
         with pytest.raises(Refused):
             await asking
@@ -490,6 +498,7 @@ async def test_a_stream_ends_when_it_is_not_allowed_any_more(home: Path) -> None
         await phone.registry.wait_for_agent(2)
         lights, doors = agent.stream(1, b""), agent.stream(2, b"")
         assert (await anext(lights), await anext(doors)) == (b"0", b"0")
+        await hub.registry.wait_for_agent(7, PATIENCE_S)  # only what a known agent has asked for is judged again
         await apply(hub, HOME)
         with pytest.raises(Refused, match="does not let phone send to agent 2"):
             async for _ in doors:

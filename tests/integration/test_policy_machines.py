@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.meshes import PATIENCE_S, in_loop, until
+from tests.integration.test_groups import be_patient
 from tests.integration.test_revoked import machines
 from tests.tools.programs import Program, node_port
 from zmesh import Refused, UsageError
@@ -27,6 +28,13 @@ nodes = ["lamp"]
 may.offer = ["light"]
 may.subscribe-to = ["news"]
 """
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+    monkeypatch.setattr("zmesh.coordinator.mesh_policy.ANSWER_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
 
 
 @in_loop
@@ -57,12 +65,14 @@ async def test_a_newer_policy_is_not_replaced_by_an_older_one(tmp_path: Path) ->
         await mesh["desk"].apply_policy(EVERYBODY)
         stored = next((tmp_path / "desk").glob("*/rulings.msgpack"))
         older = stored.read_bytes()
-        newer = await mesh["desk"].apply_policy(FIRST)
+        newer = await mesh["desk"].apply_policy(FIRST, timeout_s=PATIENCE_S)
         await mesh.stop("desk")
         stored.write_bytes(older)  # a backup was restored
         desk = await mesh.start("desk")
         await until(lambda: desk.info().has_policy, "it has a policy")
-        status = await desk.policy_status()
+        async with asyncio.timeout(PATIENCE_S):
+            while (status := await desk.policy_status()).number < newer.number:
+                pass  # it starts with the older one; each call waits for the lamp's report
         assert (status.number, status.missing) == (newer.number, [])
         assert (await mesh["lamp"].policy_status()).text.encode() == FIRST
         assert (await desk.apply_policy(EVERYBODY)).number > newer.number
@@ -78,8 +88,8 @@ async def test_nodes_of_earlier_versions_stay_and_are_named(tmp_path: Path, earl
         typed = [sys.executable, "-m", "zmesh.tools.node", "--json", *join]
         with Program(typed, home=home, more={"PYTHONPATH": str(earlier_version)}) as old:
             for node in mesh.nodes.values():
-                await node.registry.wait_for_nodes(3)
-            status = await mesh["desk"].apply_policy(FIRST)
+                await node.registry.wait_for_nodes(3, PATIENCE_S)
+            status = await mesh["desk"].apply_policy(FIRST, timeout_s=PATIENCE_S)
             assert [node.node_id for node in status.nodes if not node.enforces] == ["old"]
             assert status.missing == []
             agent = await mesh["desk"].register_agent(7)
@@ -96,4 +106,4 @@ async def test_nodes_of_earlier_versions_stay_and_are_named(tmp_path: Path, earl
                 assert "not let old" in str(answer) or not typed_there.startswith("request")
             members = await asyncio.to_thread(old.type, "members")
             assert all(name in str(members) for name in ("desk", "lamp", "old"))
-            assert mesh["lamp"].statistics().lost_refused >= 2
+            await until(lambda: mesh["lamp"].statistics().lost_refused >= 2, "the request and the message are refused")
