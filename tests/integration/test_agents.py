@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from collections.abc import Callable, Coroutine
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +13,23 @@ import pytest
 
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh import AgentMessage, Capability, ConfigurationError, UnknownAgent, UsageError
+from zmesh.testing import Place, Simulation, direct, inspect_node
+
+Program = Callable[[Place], Coroutine[Any, Any, None]]
+
+
+def simulate(main: Program, **others: Program) -> None:
+    """Run programs until ``main`` has ended, on the virtual clock: for a short time limit that has to be met."""
+    ended = asyncio.Event()
+
+    async def run_main(place: Place) -> None:
+        await main(place)
+        ended.set()
+
+    with closing(Simulation(1)) as simulation:
+        for name, program in (others | {"main": run_main}).items():
+            simulation.start(name, program)
+        direct(simulation.world, simulation.until(ended.is_set, PATIENCE_S, "the end of the test"))
 
 
 @in_loop
@@ -75,10 +94,6 @@ async def test_agents_without_an_id_get_one_that_nobody_else_has(home: Path) -> 
 async def test_of_agents_with_one_id_one_gets_the_work_and_both_nodes_are_told(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        moved = await a.register_agent(8)
-        await b.registry.wait_for_agent(8, PATIENCE_S)
-        await moved.close()
-        await b.register_agent(8)  # nobody is told of this one
         for node in (a, b):
 
             def answer(_: AgentMessage, name: str = node.node_id) -> bytes:
@@ -96,6 +111,30 @@ async def test_of_agents_with_one_id_one_gets_the_work_and_both_nodes_are_told(h
                 told = await anext(each async for each in node.incidents() if each.kind == "shared_agent_id")
             assert (told.source, "agent 7" in told.reason) == (other, True)
             assert "Give each agent an id of its own" in told.reason
+
+
+def test_an_agent_that_moves_at_once_is_not_said_to_share_its_id() -> None:
+    moving, moved = asyncio.Event(), asyncio.Event()
+
+    async def old_home(place: Place) -> None:
+        async with place.network as network:
+            agent = await network.register_agent(8)
+            await until(moving.is_set, "the other node knows the agent")
+            await agent.close()
+            moved.set()
+            await asyncio.Event().wait()
+
+    async def new_home(place: Place) -> None:
+        async with place.network as network:
+            await network.registry.wait_for_agent(8)
+            moving.set()
+            await until(moved.is_set, "the agent is closed")
+            await network.register_agent(8)
+            assert len(network.registry.agents()) == 2, "it is still listed on its old node"
+            await asyncio.sleep(2.0)
+            assert inspect_node(network).incidents_of("shared_agent_id") == []
+
+    simulate(new_home, old=old_home)
 
 
 @in_loop

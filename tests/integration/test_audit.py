@@ -67,10 +67,12 @@ async def test_a_node_that_falls_silent_and_comes_back(home: Path, tmp_path: Pat
     async with Mesh(home) as mesh:
         a = await mesh.node("a", preset="local")
         async with child(home, "b", a, tmp_path / "numbers") as b:
-            b.signal(signal.SIGSTOP)
+            with log_of(home).locked():  # a process that is stopped while it writes would keep the other from writing
+                b.signal(signal.SIGSTOP)
+                await until(lambda: len(a.registry.nodes(zmesh.NodeStatus.ACTIVE)) == 1, "it is silent")
             await until(lambda: entries(home, AuditEvent.MEMBER_LOST), "it is taken for dead")
             b.signal(signal.SIGCONT)
-            await until(lambda: entries(home, AuditEvent.MEMBER_RETURNED), "it is heard again")
+            await until(lambda: "a" in [each.node for each in entries(home, AuditEvent.MEMBER_RETURNED)], "it is heard")
     assert {entry.who for entry in entries(home, AuditEvent.MEMBER_RETURNED) if entry.node == "a"} == {"b"}
 
 
@@ -130,7 +132,8 @@ async def test_who_was_let_in_and_taken_out(tmp_path: Path) -> None:
 
 
 @in_loop
-async def test_a_stranger_is_written_down(home: Path, tmp_path: Path) -> None:
+async def test_a_stranger_is_written_down(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
     async with Mesh(home) as mesh, Mesh(tmp_path / "other") as strangers:
         a = await mesh.node("a")
         stranger = zmesh.AgentNetwork(config(strangers.home, "x"))

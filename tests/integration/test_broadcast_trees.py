@@ -86,8 +86,10 @@ async def test_a_mesh_that_becomes_wide_and_near_again_loses_no_broadcast_uncoun
                 await mesh.agents[1].broadcast(sent[-1])
                 await asyncio.sleep(0.01)
 
-        talking = asyncio.create_task(talk())
-        await until(lambda: len(sent) > 20, "it talks")
+        with monkeypatch.context() as patch:  # a node that subscribes late cannot count what it has missed
+            patch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+            talking = asyncio.create_task(talk())
+            await until(lambda: len(sent) > 20, "it talks")
         await mesh.grow(6)
         await until(lambda: all(trees_of(node).is_on for node in mesh.nodes), "all see that the mesh is wide")
         so_far = len(sent)

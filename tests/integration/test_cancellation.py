@@ -40,6 +40,11 @@ class Waiting:
         return message.payload
 
 
+async def connect(a: zmesh.AgentNetwork, b: zmesh.AgentNetwork) -> None:
+    """Before a short deadline, which could otherwise pass while the request waits for its connection."""
+    await a.ping(b.node_id, PATIENCE_S)
+
+
 # -- the three ways of giving up --------------------------------------------------------------------------------------
 
 
@@ -88,9 +93,13 @@ async def test_a_deadline_that_passes_cancels_the_handler(home: Path, loop: str)
         for timeout_s in (0.05, 0.07):
             with pytest.raises(zmesh.RequestTimeout):
                 await seven.request(9, b"x", timeout_s=timeout_s)
-        await until(lambda: len(handler.cancelled) == len(handler.begun), "every handler that began is cancelled")
-        statistics = b.statistics()
-        assert statistics.handlers_cancelled + statistics.lost_expired + statistics.lost_cancelled == 2
+
+        def ended() -> int:
+            statistics = b.statistics()
+            return statistics.handlers_cancelled + statistics.lost_expired + statistics.lost_cancelled
+
+        await until(lambda: ended() >= 2, "both have come, and are over")
+        assert (ended(), handler.cancelled) == (2, handler.begun)
 
 
 @in_loop
@@ -99,6 +108,7 @@ async def test_a_handler_ends_at_its_deadline_though_no_word_comes(home: Path, m
         handler = Waiting()
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=handler)
+        await connect(a, b)
         monkeypatch.setattr(Outbox, "append_about", lambda *_: None)
         asked = [seven.request(9, b"%d" % number, timeout_s=timeout_s) for number, timeout_s in enumerate((0.5, 1.0))]
         for ended in await asyncio.gather(*asked, return_exceptions=True):
@@ -185,6 +195,7 @@ async def test_no_handler_is_begun_after_the_deadline(home: Path, monkeypatch: p
 
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=blocks)
+        await connect(a, b)
         mailbox = node_of(b).plane.mailboxes[9]
         clock = mailbox.clock
         monkeypatch.setattr(mailbox, "clock", lambda: clock() + now)
@@ -225,6 +236,7 @@ async def test_a_reply_after_the_deadline_is_not_sent(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, nine = await agents(a, b)
+        await connect(a, b)
         asked = asyncio.create_task(seven.request(9, b"", timeout_s=1.0))
         (question,) = await read(nine, 1)
         with pytest.raises(zmesh.RequestTimeout):
@@ -280,6 +292,7 @@ async def test_a_handler_may_finish_what_it_must(home: Path, loop: str) -> None:
         a, b = await mesh.pair()
         seven, b_agent = await agents(a, b, b_handler=handler)
         await b.register_agent(10, handler=lambda message: message.payload.upper())
+        await connect(a, b)
         with pytest.raises(zmesh.RequestTimeout):
             await seven.request(9, b"paid", timeout_s=0.5)
         await until(lambda: b.statistics().handlers_cancelled == 1, "the handler is cancelled")
@@ -401,6 +414,7 @@ async def test_nothing_is_asked_once_the_deadline_has_passed(home: Path) -> None
 
         a, b = await mesh.pair()
         seven, nine = await agents(a, b, b_handler=handler)
+        await connect(a, b)
         with contextlib.suppress(zmesh.RequestTimeout):  # an answer given at the deadline may come before it is noticed
             await seven.request(9, b"", timeout_s=0.5)
         await until(lambda: said, "the handler has asked")

@@ -13,7 +13,7 @@ import zmesh
 from perf._servers import free_port
 from tests.discovery.servers import CatalogServer, ConsulServer, Dnsmasq, EtcdServer
 from tests.integration.etcds import administer
-from tests.integration.meshes import PATIENCE_S, config, in_loop
+from tests.integration.meshes import PATIENCE_S, config, in_loop, until
 from zmesh.discovery.addresses import Announcement, machine_id
 
 
@@ -29,19 +29,24 @@ async def _enrol(home: Path) -> None:
 @in_loop
 @pytest.mark.parametrize("make", [ConsulServer, EtcdServer], ids=["consul", "etcd"])
 async def test_two_nodes_that_know_a_catalog_find_each_other(
-    make: Callable[[Path], CatalogServer], tmp_path: Path
+    make: Callable[[Path], CatalogServer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.discovery.catalogs.GOODBYE_S", PATIENCE_S)
     await _enrol(tmp_path)
     with make(tmp_path) as server:
         async with zmesh.AgentNetwork(config(tmp_path / "a", "a", discover=server.address)) as a:
             await a.register_agent(7, ["echo"], lambda message: message.payload)
+            await until(lambda: a.info().discovery[server.address].startswith("registered"), "a is listed")
             # A way that does not answer disturbs no other.
             both = (f"dns://127.0.0.1:{free_port()}/silent.test", server.address)
             async with zmesh.AgentNetwork(config(tmp_path / "b", "b", discover=both)) as b:
                 agent = await b.register_agent()
                 # Nothing waits for the other node here: joining did.
                 assert (await agent.request(zmesh.Capability("echo"), b"hi")).payload == b"hi"
-                assert b.info().discovery[server.address] == "registered, 1 other node listed"
+                await until(
+                    lambda: b.info().discovery[server.address] == "registered, 1 other node listed", "b is listed too"
+                )
         async with zmesh.AgentNetwork(config(tmp_path / "b", "b", discover=server.address)) as b:
             assert b.info().discovery[server.address].endswith("0 other nodes listed"), "a left no entry behind"
 

@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +22,11 @@ import pytest
 import zmesh
 from tests.integration.durable_child import KILL_AT
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
+from tests.integration.test_agents import simulate
 from zmesh.messaging.durable_outbox import DurableOutbox
 from zmesh.registry.registry import Registry
 from zmesh.storage.messages import InboxTable, OutboxTable
-from zmesh.testing import inspect_node
+from zmesh.testing import Place, inspect_node
 from zmesh.wire.data import PostNote
 
 ROOT = Path(__file__).parents[2]
@@ -246,8 +248,7 @@ async def test_a_dead_letter_can_be_given_to_another_agent(home: Path) -> None:
 
 
 @pytest.mark.parametrize("is_at_work", [False, True])
-@in_loop
-async def test_a_handler_that_shows_no_sign_of_work_is_given_up(home: Path, is_at_work: bool) -> None:
+def test_a_handler_that_shows_no_sign_of_work_is_given_up(is_at_work: bool) -> None:
     began = 0
 
     async def handle(message: zmesh.AgentMessage) -> None:
@@ -258,11 +259,13 @@ async def test_a_handler_that_shows_no_sign_of_work_is_given_up(home: Path, is_a
             if is_at_work:
                 await message.progress()
 
-    async with Mesh(home) as mesh:
-        network = await mesh.node("a", durable_silence_s=0.4)
-        await network.register_agent(9, handler=handle)
-        await (await (await network.register_agent(7)).send(9, b"x", durable=True)).handled(PATIENCE_S)
-        assert began == (1 if is_at_work else 2)
+    async def main(place: Place) -> None:
+        async with zmesh.AgentNetwork(replace(place.network.config, durable_silence_s=0.4), place.planes) as network:
+            await network.register_agent(9, handler=handle)
+            await (await (await network.register_agent(7)).send(9, b"x", durable=True)).handled(PATIENCE_S)
+
+    simulate(main)
+    assert began == (1 if is_at_work else 2)
 
 
 @in_loop
@@ -409,6 +412,10 @@ class Child:
         """Until it has ended by itself."""
         self._process.wait(PATIENCE_S)
 
+    def leave(self) -> None:
+        """Let a receiver leave the mesh, and close its journal."""
+        self._process.communicate(timeout=PATIENCE_S)
+
     def kill(self) -> None:
         self._process.kill()
         said, _ = self._process.communicate()
@@ -546,7 +553,7 @@ async def test_work_that_is_being_given_to_another_agent_is_not_lost_if_the_firs
         await nine.close()
         await until(lambda: stores, "it is to be stored for the other agent")
         await b.register_agent(9, ["sum"])
-        await until(lambda: len(questions) == 2, "node b asks again whether it shall still do it")
+        await until(lambda: len(questions) >= 2, "node b asks again whether it shall still do it")
         for store in stores:
             store()
         await receipt.handled(PATIENCE_S)

@@ -87,6 +87,7 @@ async def test_without_once_it_has_it_again_and_a_message_that_always_kills_is_a
         try:
             with pytest.raises(zmesh.MessageFailed, match=r"handler_error.*the process ended during attempt 2"):
                 await receipt.handled(PATIENCE_S)
+            await asyncio.to_thread(process.leave)  # the sender is told before the dead letter is on the disk
         finally:
             await asyncio.to_thread(process.kill)
         with zmesh.StoredDeadLetters(journal_of(home, "blunder")) as letters:

@@ -20,6 +20,12 @@ from zmesh.wire.data import PostNote, StreamNote
 GROUP = "jobs"
 
 
+@pytest.fixture(autouse=True)
+def _wait_for_slow_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("groups.SUBSCRIBE_TIMEOUT_S", "groups.GROUP_TIMEOUT_S", "recipients.GROUP_TIMEOUT_S"):
+        monkeypatch.setattr(f"zmesh.messaging.{name}", PATIENCE_S)
+
+
 class Heard(list[tuple[int | None, bytes]]):
     """A handler that notes what its agents get."""
 
@@ -161,7 +167,9 @@ may.subscribe-to = ["jobs"]
 
 
 @in_loop
-async def test_a_policy_lets_members_hear_what_nobody_may_send_them(home: Path) -> None:
+async def test_a_policy_lets_members_hear_what_nobody_may_send_them(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     heard = Heard()
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(durable_attempts=1)
@@ -179,6 +187,7 @@ async def test_a_policy_lets_members_hear_what_nobody_may_send_them(home: Path) 
         with pytest.raises(zmesh.MessageFailed):
             await (await to_another).handled(PATIENCE_S)
         node_of(b).access.install(None)  # as a node that obeys no policy
+        monkeypatch.undo()  # nobody confirms this one
         await member.join_group("secrets")
         with pytest.raises(zmesh.UnknownAgent, match="may hear it"):
             await publisher.publish("secrets", b"4", durable=True)
@@ -195,6 +204,7 @@ async def test_only_the_node_of_an_agent_says_what_that_has_done(home: Path) -> 
             await is_over.wait()
 
         await (await b.register_agent(9, handler=work)).join_group(GROUP, queue="workers")
+        await until(lambda: a.registry.queues_of(GROUP), "the queue is known")
         sent = await (await a.register_agent(7)).publish(GROUP, b"0", durable=True)
         await sent.delivered(PATIENCE_S)
         outbox = node_of(a).durable.outbox

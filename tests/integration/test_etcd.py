@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
@@ -55,6 +56,18 @@ def three(tmp_path: Path) -> Iterator[Etcd]:
         yield cluster
 
 
+@pytest.fixture
+def sent_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request is not repeated because etcd is slow."""
+    monkeypatch.setattr(module, "ATTEMPT_S", PATIENCE_S)
+
+
+@pytest.fixture
+def slow_elections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requests wait for a new leader, however long its election takes."""
+    monkeypatch.setattr(module, "ELECTION_S", PATIENCE_S)
+
+
 @asynccontextmanager
 async def store(address: str, mesh_id: str) -> AsyncIterator[EtcdStore]:
     made = EtcdStore(parse_etcd_address(address), mesh_id, asyncio.get_running_loop().time)
@@ -68,6 +81,7 @@ def put(key: str, value: bytes = b"", lease: int = 0) -> Txn:
     return Txn((), (Put(key, value, lease),))
 
 
+@pytest.mark.usefixtures("sent_once")
 @in_loop
 async def test_a_transaction_answers_as_the_meshs_own_store_does(etcd: Etcd) -> None:
     async with store(etcd.address, "answers") as one:
@@ -199,6 +213,7 @@ async def test_a_transaction_whose_answer_was_lost_has_happened_once(
         assert (taken.succeeded, taken.answers, losing.lost) == (False, (1,), 2)
 
 
+@pytest.mark.usefixtures("sent_once")
 @in_loop
 async def test_without_its_guard_it_happens_twice(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation of the test above."""
@@ -253,6 +268,7 @@ async def test_a_guard_that_went_with_its_lease_lets_nothing_happen_twice(
         assert item.version == 1
 
 
+@pytest.mark.usefixtures("sent_once")
 @in_loop
 async def test_what_was_never_sent_before_goes_on_under_a_new_lease(etcd: Etcd) -> None:
     async with store(etcd.address, "anew") as one:
@@ -277,13 +293,14 @@ async def test_what_takes_long_is_given_longer_until_it_is_answered(
 # -- members that fail -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("slow_elections")
 @in_loop
 async def test_all_goes_on_where_one_of_three_members_dies(three: Etcd) -> None:
     async with store(three.address, "dies") as one:
         done = await one.transact(put("k", b"0"), PATIENCE_S)
         lost = asyncio.Event()
-        lease = await one.grant(2.0, PATIENCE_S, lost.set)
-        first_end = lease.ends_at
+        lease = await one.grant(PATIENCE_S, PATIENCE_S, lost.set)
+        lease.trust(1.0)  # it is renewed as often as a short one
         seen: list[bytes] = []
 
         async def watch() -> None:
@@ -303,11 +320,13 @@ async def test_all_goes_on_where_one_of_three_members_dies(three: Etcd) -> None:
         item = await one.value("k", PATIENCE_S)
         assert item is not None
         assert item.version == len(values) + 1  # each was written once
-        await until(lambda: one.clock() > first_end, "the lease would be over if nobody had renewed it")
+        latest_end = one.clock() + lease.ttl_s  # by the renewals that were sent until now
+        await until(lambda: lease.ends_at > latest_end, "the members that are left have renewed the lease")
         assert one.is_held(lease)
         assert not lost.is_set()
 
 
+@pytest.mark.usefixtures("slow_elections")
 @in_loop
 async def test_a_member_that_stands_still_is_left(three: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUIET_S", 0.2)
@@ -417,9 +436,13 @@ async def test_with_tls_the_machine_has_to_know_who_signed(tmp_path: Path, monke
                 await stranger.value("k", 3600.0)
             with pytest.raises(Refused, match="does not trust"):
                 await anext(stranger.watch(Get("k"), 1))
-        async with store(etcd.address.replace("etcds:", "etcd:"), "tls") as stranger:
-            with pytest.raises(MinorityPartition, match="write etcds:// if it speaks TLS"):
-                await stranger.value("k", 0.5)
+        async with store(etcd.address.replace("etcds:", "etcd:"), "tls") as stranger, asyncio.timeout(PATIENCE_S):
+            said = ""
+            while not said or re.search("(does|do) not answer", said):  # a slow etcd has not reacted in that time
+                with pytest.raises(MinorityPartition) as told:
+                    await stranger.value("k", 0.5)
+                said = str(told.value)
+            assert "write etcds:// if it speaks TLS" in said
         monkeypatch.setenv("SSL_CERT_FILE", str(etcd.certificate))
         async with store(etcd.address, "tls") as one:
             assert (await one.transact(put("k"), PATIENCE_S)).answers == (1,)

@@ -66,6 +66,7 @@ async def test_what_waiting_for_credit_has_cost_is_not_there_any_more_for_the_re
         seven, nine = await agents(a, b)
         pushing = await fill(a, seven, 9, proxy)
         sending = asyncio.create_task(seven.send(9, b"late", ttl_ms=600_000))
+        await until(lambda: inspect_node(a).links["b"].waiting_senders == 2, "it waits for credit")
         begun = time.monotonic()
         await until(lambda: time.monotonic() - begun > 0.05, "it has waited")
         proxy.release(DATA)
@@ -93,6 +94,7 @@ async def held_for_a_reconnect(
         await until(lambda: not inspect_node(a).links["b"].is_connected, "the connection has gone")
         await seven.send(9, b"brief", ttl_ms=ttl_ms)
         await seven.send(9, b"patient")
+        await asyncio.sleep(0)  # their frame is made, and its age counts from then
         begun = time.monotonic()
         await until(lambda: time.monotonic() - begun > wait_s, "it has waited")
         proxy.release(DATA)
@@ -129,7 +131,7 @@ async def handled_late(home: Path, in_one_run: bool) -> tuple[list[bytes], list[
                 time.sleep(LIVES_S * 1.1)  # nothing else happens on this loop meanwhile
 
         seven, _ = await agents(a, b, b_handler=block)
-        await seven.send(9, b"first")
+        await (await seven.send(9, b"first")).delivered(PATIENCE_S)  # so the others do not wait for a connection
         outbox = link_of(a, "b")
         ttl_ms = int(LIVES_S * 1000)
         route = Route(outbox, Kind.MESSAGE, 9, 7, 1, 1, ttl_ms)

@@ -17,10 +17,11 @@ import pytest
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
 from tests.integration.processes import ROOT, start
+from tests.integration.test_agents import simulate
 from tests.integration.test_routing import FIRST, WORK, Workers, ask, known
 from zmesh import Capability, Choice
 from zmesh.messaging.routing import CapabilityRequester
-from zmesh.testing import inspect_node
+from zmesh.testing import Place, inspect_node
 
 
 @asynccontextmanager
@@ -126,21 +127,27 @@ async def test_where_nobody_is_left_the_last_error_is_raised(home: Path) -> None
             await asking
 
 
-@in_loop
-async def test_all_attempts_share_one_deadline(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        workers = Workers()
-        a, b = await mesh.pair()
-        for number in range(2):
-            await workers.add(a, FIRST + number)
-            workers.hold(FIRST + number)
-        await known(b, 2)
-        asker = await b.register_agent(1)
-        for hedge_after_s in (None, 0.05):
-            with pytest.raises(zmesh.RequestTimeout):
-                await ask(asker, Capability(WORK), idempotent=True, hedge_after_s=hedge_after_s, timeout_s=1.0)
-        assert workers.got.total() == 3
-        assert [route.outstanding for route in b.routes(WORK)] == [0, 0]
+def test_all_attempts_share_one_deadline() -> None:
+    workers = Workers()
+
+    async def work(place: Place) -> None:
+        async with place.network as a:
+            for number in range(2):
+                await workers.add(a, FIRST + number)
+                workers.hold(FIRST + number)
+            await asyncio.Event().wait()
+
+    async def main(place: Place) -> None:
+        async with place.network as b:
+            await known(b, 2)
+            asker = await b.register_agent(1)
+            for hedge_after_s in (None, 0.05):
+                with pytest.raises(zmesh.RequestTimeout):
+                    await ask(asker, Capability(WORK), idempotent=True, hedge_after_s=hedge_after_s, timeout_s=1.0)
+            assert workers.got.total() == 3
+            assert [route.outstanding for route in b.routes(WORK)] == [0, 0]
+
+    simulate(main, a=work)
 
 
 @in_loop

@@ -143,7 +143,8 @@ async def test_connections_reset_in_mid_stream_lose_and_double_nothing(home: Pat
     sizes = (8, 30_000, 8, 70_000, 8, 2_500_000)
     async with Mesh(home) as mesh, Proxy(1) as to_a, Proxy(2) as to_b:
         a, b = await mesh.node("a", **to_a.settings), await mesh.node("b", **to_b.settings)
-        seven, nine = await agents(a, b)
+        got: list[tuple[int, int]] = []
+        _, nine = await agents(a, b, handler=lambda message: got.append(taken(message)))
         sent, done = 0, False
 
         async def push() -> None:
@@ -153,9 +154,6 @@ async def test_connections_reset_in_mid_stream_lose_and_double_nothing(home: Pat
                 sent += 1
             await last.delivered(PATIENCE_S)
 
-        got: list[tuple[int, int]] = []
-        await seven.close()
-        await a.register_agent(7, handler=lambda message: got.append(taken(message)))
         pushing = asyncio.create_task(push())
         receiving, sending = (link_of(node, peer) for node, peer in ((a, "b"), (b, "a")))
         for _ in range(10):

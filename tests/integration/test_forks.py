@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from tests.integration.meshes import config, in_loop, until
+from tests.integration.meshes import PATIENCE_S, config, in_loop, until
 from zmesh import AgentNetwork, Capability, PeerLost, Timings, UsageError
 
 FORK = multiprocessing.get_context("fork")
@@ -43,10 +43,17 @@ zmesh.run(main())
 
 @contextlib.contextmanager
 def worker() -> Iterator[int]:
-    """A child that sleeps."""
-    process = FORK.Process(target=time.sleep, args=(60,))
+    """A child that sleeps. Until it has begun, it still has its parent's sockets and locks."""
+    has_begun = FORK.Event()
+
+    def sleep() -> None:
+        has_begun.set()
+        time.sleep(60)
+
+    process = FORK.Process(target=sleep)
     process.start()
     try:
+        assert has_begun.wait(PATIENCE_S)
         assert process.pid is not None
         yield process.pid
     finally:
@@ -166,7 +173,8 @@ is_ready = fork.Event()
 
 def work():
     is_ready.set()
-    time.sleep(60)
+    for _ in range(600):  # Python handles a signal that comes just before a sleep only after it
+        time.sleep(0.1)
 
 async def main():
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print, "a signal of its worker")
