@@ -12,9 +12,8 @@ import pytest
 
 import zmesh
 from tests.gateway.gateways import new_token, shown
-from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
-from tests.integration.test_groups import be_patient
-from zmesh import Capability, Refused
+from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, node_of, until
+from zmesh import Capability, Refused, Registry
 from zmesh.core.crdt import shard_of
 from zmesh.core.raft.messages import VoteRequest
 from zmesh.errors import MessageRefused
@@ -297,7 +296,7 @@ async def test_what_waits_in_a_mailbox_is_judged_again(home: Path) -> None:
         receipt = await agent.send(2, b"waits")
         asking = asyncio.create_task(agent.request(2, b"waits too"))
         await until(lambda: hub.statistics().messages_delivered == 2, "both wait")
-        await hub.registry.wait_for_agent(7, PATIENCE_S)  # only what a known agent has sent is judged again
+        await hub.registry.wait_for_agent(7, PATIENCE_S)
         await apply(hub, HOME)
         with pytest.raises(Refused):
             await asking
@@ -482,8 +481,18 @@ async def test_the_strong_store_moves_to_machines_that_may_keep_it(home: Path) -
             await phone.state.strong("doors.front").get()
 
 
+@pytest.mark.parametrize("record", ["in time", "late", "never"])
 @in_loop
-async def test_a_stream_ends_when_it_is_not_allowed_any_more(home: Path) -> None:
+async def test_a_stream_ends_when_it_is_not_allowed_any_more(
+    home: Path, record: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """``record`` says when the hub hears of the agent that has asked."""
+    agents_of = Registry.agents_of
+
+    def without_those_of_phone(registry: Registry, node_id: str) -> object:
+        return {} if node_id == "phone" else agents_of(registry, node_id)
+
+    monkeypatch.setattr("zmesh.messaging.mailbox.UNKNOWN_S", 0.3 if record == "never" else 2 * PATIENCE_S)
     async with Mesh(home) as mesh:
         hub, phone = await hub_and_phone(mesh)
 
@@ -496,13 +505,17 @@ async def test_a_stream_ends_when_it_is_not_allowed_any_more(home: Path) -> None
         await hub.register_agent(2, ["doors"], numbers)
         agent = await phone.register_agent(7)
         await phone.registry.wait_for_agent(2)
-        lights, doors = agent.stream(1, b""), agent.stream(2, b"")
+        lights, doors = agent.stream(1, b""), agent.stream(2, b"", timeout_s=PATIENCE_S)
         assert (await anext(lights), await anext(doors)) == (b"0", b"0")
-        await hub.registry.wait_for_agent(7, PATIENCE_S)  # only what a known agent has asked for is judged again
-        await apply(hub, HOME)
-        with pytest.raises(Refused, match="does not let phone send to agent 2"):
-            async for _ in doors:
-                pass
+        with monkeypatch.context() as patch:
+            if record != "in time":
+                patch.setattr(Registry, "agents_of", without_those_of_phone)
+            await apply(hub, HOME)
+            if record == "late":
+                patch.undo()
+            with pytest.raises(Refused, match="does not let phone send to agent 2"):
+                async for _ in doors:
+                    pass
         assert int(await anext(lights)) > 0
         await lights.aclose()
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from zmesh.core.life import LossCause
 from zmesh.messaging.losses import Undeliverable
-from zmesh.messaging.mailbox import Creditor
+from zmesh.messaging.mailbox import UNKNOWN_S, Creditor
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.requests import REFUSED
 from zmesh.messaging.runtime import NodeRuntime
@@ -23,7 +23,6 @@ from zmesh.wire.data import Kind, Run
 
 QUEUED: Final = Kind.QUEUED
 ABOUT_REQUESTS: Final = frozenset({Kind.CANCEL, Kind.CREDIT, Kind.WATCH})
-UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
 
 Deliver = Callable[[Outbox, Run, int, int, int, Creditor], int]
 

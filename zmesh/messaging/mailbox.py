@@ -1072,6 +1072,10 @@ class RunningHandler:
         self.is_refused = False  # the policy no longer allows the request
 
 
+UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
+JUDGE_AGAIN_S: Final = 0.25
+
+
 class Mailboxes(dict[int, Mailbox]):
     """The mailboxes of this node, by agent."""
 
@@ -1080,6 +1084,9 @@ class Mailboxes(dict[int, Mailbox]):
         self._runtime = runtime
         self.parked_bytes, self.in_hand = ParkedBytes(runtime.window_bytes), ParkedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock)
+        # after a change of the policy, while the records of some senders are missing
+        self._judge_at = self._judge_until = inf
+        runtime.call_each_tick(self._judge_again)
 
     def open(
         self,
@@ -1115,14 +1122,27 @@ class Mailboxes(dict[int, Mailbox]):
 
     def policy_changed(self) -> None:
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
-        access = self._runtime.access
+        now = self._runtime.clock()
+        self._judge_at, self._judge_until = now, now + UNKNOWN_S
+        self._judge_again(now)
 
-        def is_allowed(message: ReceivedMessage) -> bool:
+    def _judge_again(self, now: float) -> None:
+        """Senders that stay unknown lose their streams. Their messages stay: their agents may have ended since."""
+        if now < self._judge_at:
+            return
+        access, is_last = self._runtime.access, now >= self._judge_until
+        self._judge_at = inf
+
+        def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
             node_id, to_agent = message.sender_node or "", message.to_agent
             if message.group is None and to_agent is not None:
-                return access.may_send(node_id, message.from_agent, to_agent) is not False
-            return access.may_publish(node_id, message.group, message.from_agent) is not False
+                verdict = access.may_send(node_id, message.from_agent, to_agent)
+            else:
+                verdict = access.may_publish(node_id, message.group, message.from_agent)
+            if verdict is None and not is_last:
+                self._judge_at = now + JUDGE_AGAIN_S
+            return if_unknown if verdict is None else verdict
 
-        self.handlers.refuse(is_allowed)
+        self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended))
         for mailbox in self.values():
             mailbox.refuse(is_allowed)
