@@ -13,7 +13,8 @@ from fnmatch import fnmatchcase
 import pytest
 
 from tests.integration.meshes import node_of
-from zmesh import AgentMessage, AgentNetwork, Capability, MessageType, NetworkError, Refused
+from zmesh import AgentMessage, AgentNetwork, Capability, MessageType, NetworkError, NodeStatus, Refused
+from zmesh.security import AuditQuery
 from zmesh.security.policy import EVERYONE, Act
 from zmesh.testing import Draw, Place, Simulation, direct
 
@@ -164,3 +165,38 @@ def test_nothing_is_refused_that_is_allowed_however_new_the_agent(policy: bytes)
         simulation.close()
     assert refused.pop("handled") > 100
     assert not +refused
+
+
+def test_reports_on_the_whole_mesh_name_a_node_that_is_only_suspected() -> None:
+    networks: dict[str, AgentNetwork] = {}
+
+    async def stay(place: Place) -> None:
+        async with place.network as network:
+            networks[network.info().node_id] = network
+            await asyncio.Event().wait()
+
+    async def ask(place: Place) -> None:
+        async with place.network as network:
+            await network.registry.wait_for_nodes(2)
+            networks["hub"] = network
+            async for _ in network.registry.watch():
+                if network.registry.nodes(NodeStatus.INACTIVE):
+                    break
+            search = network.search_audit_logs(AuditQuery(), timeout_s=0.5)
+            status, found = await asyncio.gather(network.policy_status(), search)
+            named.extend([[each.node_id for each in status.nodes], sorted(each.node_id for each in found)])
+
+    async def scenario() -> None:
+        await simulation.until(lambda: len(networks) == 2, 10.0, "a mesh")
+        simulation.world.hosts["ada"].pause_for(10.0)
+        await simulation.until(lambda: named, 10.0, "the reports")
+
+    named: list[list[str]] = []
+    simulation = Simulation(0)
+    try:
+        simulation.start("hub", ask)
+        simulation.start("ada", stay)
+        direct(simulation.world, scenario())
+    finally:
+        simulation.close()
+    assert named == [["ada", "hub"]] * 2

@@ -573,6 +573,10 @@ class Registry:
         """The records of all nodes that are up, this one included."""
         return [node.record for node in self._nodes.values() if node.liveness is NodeStatus.ACTIVE]
 
+    def _records_here(self) -> list[NodeRecord]:
+        """As ``records_up``, with suspected nodes: a report on the whole mesh must not leave those out."""
+        return [node.record for node_id, node in self._nodes.items() if self._is_here(node_id)]
+
     def address_of(self, node_id: str) -> str:
         """The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is not up."""
         node = self._nodes.get(node_id)

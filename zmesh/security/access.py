@@ -68,7 +68,7 @@ class PolicyStatus(Struct, frozen=True):
     is_observed: bool  # nodes refuse nothing, and only count what they would refuse
     by: str  # the node on which it was signed
     at_ms: int  # when it was signed, in ms since the epoch
-    nodes: tuple[NodePolicy, ...]  # all nodes that are up
+    nodes: tuple[NodePolicy, ...]  # all nodes that are up, or only suspected
 
     @property
     def missing(self) -> list[str]:
