@@ -52,7 +52,6 @@ async def test_a_counter_of_a_network_that_was_left_says_so(home: Path) -> None:
 def _patient_leaving(monkeypatch: pytest.MonkeyPatch) -> None:
     """A voter that leaves waits until another node has its vote, also on a slow machine."""
     monkeypatch.setattr(service, "GIVE_UP_VOTE_S", PATIENCE_S)
-    monkeypatch.setattr(service, "ANSWER_S", PATIENCE_S)
 
 
 @pytest.mark.usefixtures("_patient_leaving")

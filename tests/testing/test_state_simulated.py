@@ -432,6 +432,56 @@ def test_who_has_no_vote_learns_that_nobody_leads_and_when_somebody_does() -> No
     run(scenario, stay, stay, stay)
 
 
+def test_a_program_that_tries_again_without_a_pause_lets_its_node_run() -> None:
+    turns: list[bool] = []
+
+    async def insist(place: Place) -> None:
+        async with place.network as network:
+            while len(turns) < 3:
+                later = asyncio.get_running_loop().create_future()
+                asyncio.get_running_loop().call_soon(later.set_result, None)
+                try:
+                    await network.state.strong("colour").put(b"blue")
+                except zmesh.MinorityPartition:
+                    turns.append(later.done())
+                await asyncio.sleep(0.5)
+
+    async def scenario(simulation: Simulation) -> None:
+        await asyncio.sleep(5.0)  # so that the others are older, and get the votes
+        simulation.start("n3", insist)
+        await asyncio.sleep(10.0)
+        with simulation.rules(*between(("n0",), ("n1", "n2")), *between(("n1",), ("n2",))):
+            await simulation.until(lambda: len(turns) == 3, 20.0, "refusals")
+
+    run(scenario, stay, stay, stay)
+    assert all(turns)
+
+
+def test_a_key_whose_time_is_over_before_it_is_written_gets_its_time_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    grant, delays_s = StrongClient.grant, [3 * TTL_S]
+    found: list[bytes | None] = []
+
+    async def slow_once(client: StrongClient, *arguments: Any) -> HeldLease:
+        lease = await grant(client, *arguments)
+        if delays_s:
+            client.held_leases.stop_renewing(lease.lease_id)
+            await asyncio.sleep(delays_s.pop())
+        return lease
+
+    async def write(place: Place) -> None:
+        async with place.network as network:
+            key = network.state.strong("guest")
+            await key.put(b"ann", ttl_s=TTL_S)
+            found.append(await key.get())
+
+    async def scenario(simulation: Simulation) -> None:
+        await simulation.until(lambda: found, 20.0, "the key is written")
+
+    monkeypatch.setattr(StrongClient, "grant", slow_once)
+    run(scenario, write)
+    assert found == [b"ann"]
+
+
 def test_who_is_cut_off_with_a_member_that_has_no_vote_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of n1 and n2, on one machine, one has a vote. n4 is there too, and in no group."""
     networks: list[zmesh.AgentNetwork] = []

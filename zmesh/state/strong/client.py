@@ -405,7 +405,8 @@ class GroupRequests:
         self._thread.check()
         request = GroupRequest(data, self._clock() + timeout_s, self._loop.create_future())
         if self._probe is not None:
-            request.future.set_exception(_nobody_leads())
+            # Not at once: a program that tries again in a loop would keep the node from ever finding the leader.
+            self._loop.call_soon(_fail_for_want_of_a_leader, request)
             return request
         return self._collect(request, kind)
 
@@ -716,6 +717,11 @@ def _no_answer(is_sent: bool) -> MinorityPartition:
         "the strong store did not answer in time: most of its voters cannot be reached from here, or they have no "
         f"leader; {UNKNOWN}"
     )
+
+
+def _fail_for_want_of_a_leader(request: GroupRequest) -> None:
+    if not request.future.done():
+        request.future.set_exception(_nobody_leads())
 
 
 def _nobody_leads() -> MinorityPartition:

@@ -60,7 +60,6 @@ GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vot
 GIVE_UP_STEP_S: Final = 0.02
 LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves
 LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
-ANSWER_S: Final = 1.0
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
 
 
@@ -461,10 +460,10 @@ class StrongService:
         if self._own not in voters or not self.successors():
             return
         if len(voters) > 1:
-            await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", ANSWER_S).put(b"", ttl_s=LEAVING_S)
+            await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", GIVE_UP_VOTE_S).put(b"", ttl_s=LEAVING_S)
         planner = VoterPlanner(VoterSettings(settle_s=0.0))
         while self._own in voters:
-            noted, _ = await self.client.items(LEAVING_PREFIX, ANSWER_S)
+            noted, _ = await self.client.items(LEAVING_PREFIX, GIVE_UP_VOTE_S)
             leaving = [self._own, *(item.key.removeprefix(LEAVING_PREFIX) for item in noted)]
             staying = [name for name in self.successors() if name not in leaving]
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
@@ -475,7 +474,7 @@ class StrongService:
             elif self._file is not None and (leader := member.status().leader):
                 self._send(leader, MemberDamaged(self._file.group_id))  # the leader removes such a member at once
             await asyncio.sleep(GIVE_UP_STEP_S)
-            voters = [voter.node_id for voter in (await self.client.status(ANSWER_S)).voters]
+            voters = [voter.node_id for voter in (await self.client.status(GIVE_UP_VOTE_S)).voters]
 
     def successors(self) -> list[str]:
         """The nodes that could hold the store without this one."""

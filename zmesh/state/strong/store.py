@@ -362,11 +362,17 @@ class StrongValue:
         written while the lock is held. Otherwise this method and those below raise ``LockLost``.
         """
         _checked_value(value)
-        lease = 0
-        if ttl_s is not None:
+        if ttl_s is None:
+            return (await self._change((), Put(self.key, value), fence)).revision
+        deadline = self._client.clock() + self._timeout_s
+        while True:
             lease = (await self._client.grant(_checked_ttl(ttl_s), self._timeout_s, lambda: None)).lease_id
             self._client.held_leases.stop_renewing(lease)
-        return (await self._change((), Put(self.key, value, lease), fence)).revision
+            try:
+                return (await self._change((), Put(self.key, value, lease), fence)).revision
+            except LeaseGone as error:  # the write took longer than ``ttl_s``
+                if error.is_repeated or self._client.clock() >= deadline:
+                    raise
 
     async def delete(self, *, fence: Fence | None = None) -> bool:
         """Delete the key. Returns whether it existed."""
