@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 import zmesh
 from tests.gateway.gateways import new_token, shown
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.gateway.server import CertificateFiles, ServerSettings, serving
+from zmesh.gateway.server import BACKLOG, CertificateFiles, ServerSettings, serving
 from zmesh.security import Keystore
 from zmesh.security.tls_certificates import WebAuthority
 
@@ -75,6 +75,26 @@ async def test_a_name_with_two_addresses_is_served_at_both(tmp_path: Path, monke
         with pytest.raises(zmesh.errors.AddressInUse, match=f"another program listens on port {port} of both.test"):
             async with desk(tmp_path, ServerSettings(host="both.test", port=port)):
                 pass
+
+
+@in_loop
+async def test_any_port_is_one_that_is_free_at_both_addresses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses_of, create_server, taken = socket.getaddrinfo, socket.create_server, list[socket.socket]()
+
+    def both(host: str, *wanted: Any, **options: Any) -> list[Any]:
+        hosts = ("::1", "127.0.0.1") if host == "both.test" else (host,)
+        return [found for each in hosts for found in addresses_of(each, *wanted, **options)]
+
+    def taken_once(address: tuple[str, int], **options: Any) -> socket.socket:
+        if address[0] == "127.0.0.1" and options.get("backlog") == BACKLOG and not taken:
+            taken.append(create_server(address))
+        return create_server(address, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", both)
+    monkeypatch.setattr(socket, "create_server", taken_once)
+    async with desk(tmp_path, ServerSettings(host="both.test")) as (_, url):
+        with taken[0] as other:
+            assert int(url.rpartition(":")[2]) != other.getsockname()[1]
 
 
 def shake_hands(port: int, context: ssl.SSLContext) -> None:

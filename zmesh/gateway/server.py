@@ -239,12 +239,14 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     for listener in listeners:
         # Connections inherit this option. Without it, streams that the client does not read would stay open for ever.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(STANDSTILL_S * 1000))
-    is_taken = port != 0 and any(failure.errno == errno.EADDRINUSE for failure in failures)
+    is_taken = any(failure.errno == errno.EADDRINUSE for failure in failures)
     if listeners and not is_taken:
         return listeners
     for listener in listeners:  # otherwise the other program would receive some of the requests
         listener.close()
-    if is_taken:
+    if is_taken and port == 0 and listeners:  # the port that was free at the first address is taken at another
+        return _listen(host, port)
+    if is_taken and port != 0:
         raise AddressInUse(f"http: another program listens on port {port} of {host}: choose another one")
     raise ConfigurationError(f"http: cannot listen on port {port} of {host}: {os.strerror(failures[0].errno or 0)}")
 

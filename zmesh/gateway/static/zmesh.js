@@ -459,11 +459,12 @@ class Session {
   }
 
   async #renew() {
+    const welcome = this.welcome;
     try {
       const done = await this.call({ op: "token", token: await this.#token() }).ended;
       this.#renewLater(done.expires_in_s);
     } catch (error) {
-      if (this.#closed) return;
+      if (this.#closed || this.welcome !== welcome) return; // a new connection has brought a new token
       this.#listener.failed(error);
       if (this.#isOpen) this.#renewLater(RENEW_AGAIN_S);
     }
