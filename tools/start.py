@@ -19,9 +19,7 @@ def zmesh() -> int:
         return ExitCode.INTERRUPTED
     finally:  # a further one would print a traceback while Python exits
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(
-                signal.SIGINT, lambda *_: os._exit(ExitCode.INTERRUPTED)
-            )
+            signal.signal(signal.SIGINT, lambda *_: os._exit(ExitCode.INTERRUPTED))
 
 
 def zmesh_node() -> int:

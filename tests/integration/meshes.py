@@ -10,15 +10,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import uvloop
 
 import zmesh
+from zmesh.config import PRESETS, Preset, Timings
 from zmesh.messaging.link import Link
 from zmesh.node import Node
 from zmesh.ports import Counters
 from zmesh.testing import inspect_node
+
+if TYPE_CHECKING:
+    import pytest  # the programs that the tests start would take longer
 
 PATIENCE_S = 60.0  # for what takes milliseconds on an idle machine: only a test that has failed waits this long
 POLL_S = 0.002
@@ -62,6 +66,14 @@ def in_loop(test: Test) -> Callable[..., None]:
         run(test(**arguments), arguments.get("loop", "uvloop"))
 
     return runs
+
+
+def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes neither suspect a peer that stands still for a few seconds, nor go on without its subscriptions."""
+    monkeypatch.setitem(PRESETS, "lan", Preset(Timings(suspect_after_s=20.0, dead_after_s=30.0)))
+    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)
 
 
 def config(home: Path, node_id: str | None, **settings: Any) -> zmesh.NetworkConfig:

@@ -8,18 +8,10 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
-from zmesh.config import PRESETS, MembershipSettings, Preset, Timings
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, in_loop, node_of, read, until
+from zmesh.config import PRESETS, MembershipSettings, Preset
 
 MIB = 1024 * 1024
-
-
-def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes neither suspect a peer that stands still for a few seconds, nor go on without its subscriptions."""
-    monkeypatch.setitem(PRESETS, "lan", Preset(Timings(suspect_after_s=20.0, dead_after_s=30.0)))
-    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)
 
 
 @pytest.fixture(autouse=True)

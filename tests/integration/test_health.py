@@ -11,8 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
-from tests.integration.test_groups import be_patient
+from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, until
 from zmesh import Capability, NodeStatus
 from zmesh import RegistryEventKind as Kind
 from zmesh.core.membership.messages import AgentRecord

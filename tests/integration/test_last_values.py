@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, read, until
-from tests.integration.test_groups import Ear, be_patient
+from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, node_of, read, until
+from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
 from zmesh.messaging.groups import PublishedTopic, Publisher
 from zmesh.messaging.subscriptions import topic_of

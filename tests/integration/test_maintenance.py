@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
-from tests.integration.test_groups import be_patient
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, in_loop, node_of, read, until
 from zmesh import Capability, NodeStatus
 from zmesh import RegistryEventKind as Kind
 from zmesh.registry.registry import WHY_IDLE

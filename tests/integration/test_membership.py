@@ -14,8 +14,7 @@ import pytest
 
 import zmesh
 from perf._servers import free_port
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
-from tests.integration.test_groups import be_patient
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, config, in_loop, node_of, read, until
 from zmesh import NodeStatus, RegistryEvent
 from zmesh import RegistryEventKind as Kind
 from zmesh.config import PORTS_PER_NODE, parse_peer_address

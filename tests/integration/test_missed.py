@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, in_loop, until
 from tests.integration.processes import child, number_payload
-from tests.integration.test_groups import Ear, be_patient
+from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
 from zmesh.messaging.subscriptions import LocalMembers, topic_of
 from zmesh.testing import inspect_node

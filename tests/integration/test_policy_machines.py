@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.meshes import PATIENCE_S, in_loop, until
-from tests.integration.test_groups import be_patient
+from tests.integration.meshes import PATIENCE_S, be_patient, in_loop, until
 from tests.integration.test_revoked import machines
 from tests.tools.programs import Program, node_port
 from zmesh import Refused, UsageError
