@@ -220,3 +220,28 @@ def test_incidents_end_with_the_network_and_begin_again_with_the_next_join() -> 
         again.cancel()
 
     run(scenario)
+
+
+def test_a_program_that_ends_after_its_first_message_acknowledges_it() -> None:
+    """The acknowledgement needs a connection in the other direction, which is only just being made."""
+    outcomes: list[str] = []
+
+    async def take_one(place: Place) -> None:
+        async with place.network as network:
+            await anext(await network.register_agent(9))
+
+    async def send_one(place: Place) -> None:
+        async with place.network as network:
+            agent = await network.register_agent(7)
+            await network.registry.wait_for_agent(9)
+            await (await agent.send(9, b"only this")).delivered()
+            outcomes.append("delivered")
+
+    simulation = Simulation(0)
+    try:
+        simulation.start("taker", take_one)
+        simulation.start("sender", send_one)
+        direct(simulation.world, simulation.until(lambda: outcomes, 20.0, "the sender knows"))
+    finally:
+        simulation.close()
+    assert outcomes == ["delivered"]

@@ -60,6 +60,9 @@ from zmesh.wire.data import MAX_DETAIL_CHARS, AskDrain, DrainReport
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
 PARTING_GRACE_S: Final = 0.5
+PARTING_STEPS: Final = 5
+CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last acknowledgements need
+CONNECTING_STEP_S: Final = 0.005
 REVIEW_INTERVAL_S: Final = 1.0
 
 
@@ -188,11 +191,17 @@ class Coordinator:
         reason = f"node {record.node_id} has been silent for {window_s:g} s"
         self._removals[record.node_id] = self._loop.call_later(window_s, self._give_up, record.node_id, reason)
 
-    def _plan_departure(self, node_id: str) -> None:
-        """Give up a node that has left, but only after its last acknowledgements had time to arrive."""
+    def _plan_departure(self, node_id: str, steps: int = PARTING_STEPS) -> None:
+        """Give up a node that has left, but only after its last acknowledgements had time to arrive.
+
+        It waits in steps, so that the time does not run out while this process stands still.
+        """
         self._cancel_removal(node_id)
-        reason = f"node {node_id} has left the mesh"
-        self._removals[node_id] = self._loop.call_later(PARTING_GRACE_S, self._give_up, node_id, reason)
+        if steps:
+            step_s = PARTING_GRACE_S / PARTING_STEPS
+            self._removals[node_id] = self._loop.call_later(step_s, self._plan_departure, node_id, steps - 1)
+        else:
+            self._give_up(node_id, f"node {node_id} has left the mesh")
 
     def _review(self, now: float) -> None:
         """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``."""
@@ -580,4 +589,9 @@ async def flushed(plane: DataPlane, registry: Registry, timeout_s: float) -> int
                     await link.acknowledged(link.next_record - 1)
     except (TimeoutError, NetworkError):
         pass  # the remaining records are counted below, and the links report them when they close
+    deadline = plane.runtime.clock() + min(timeout_s, CONNECTING_S)
+    for link in links:  # else a peer would take for lost what a short program has received
+        while link.owes_acknowledgement and not registry._is_gone(link.node_id) and plane.runtime.clock() < deadline:
+            link.open()
+            await asyncio.sleep(CONNECTING_STEP_S)
     return sum(link.unacknowledged for link in links)

@@ -536,6 +536,13 @@ class Link(Outbox):
         """Whether the connection was lost, and is not restored yet."""
         return self._has_been_connected and self.transport.is_open and not self.transport.is_connected
 
+    @property
+    def owes_acknowledgement(self) -> bool:
+        """Whether records have arrived, and their acknowledgement waits for a connection that was not lost."""
+        if self.closed is not None or self.received_below <= 1 or self.is_reachable or self.is_seeking:
+            return False
+        return self.transport.is_open or self.inbound.state.ack_at is not None
+
     def set_address(self, address: PeerAddress | None) -> None:
         """Set the peer's address, or None if it is not known any more."""
         if address == self._address:
