@@ -108,6 +108,10 @@ class Channel:
         """``wait`` without holding up the event loop."""
         await asyncio.get_running_loop().run_in_executor(None, self.wait)
 
+    async def until_ended(self) -> None:
+        """Stay until the script ends this side: the others may still wait for its acknowledgements."""
+        await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
+
 
 Role = Callable[[Channel, Job], None]
 

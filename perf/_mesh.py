@@ -117,6 +117,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
     await network.register_agent(LISTENING, handler=tally.handle)
     announce(network, channel)
     await tally.report()
+    await channel.until_ended()
 
 
 @side

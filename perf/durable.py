@@ -163,6 +163,7 @@ async def profiled_receive(network: zmesh.AgentNetwork, channel: Channel, job: J
     announce(network, channel)
     with _reported(job, job.warmup + job.count):
         await tally.report()
+        await channel.until_ended()
 
 
 @side
