@@ -11,6 +11,7 @@ import sqlite3
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -32,11 +33,11 @@ class Numbers:
     def __init__(self, database: Path) -> None:
         self.database = database
         self.said: list[int] = []
+        self._firsts = count(0, 1_000_000)
 
-    @property
     def first(self) -> int:
-        """Where the next sender begins: the last number may have been stored, and not been said."""
-        return max(self.said, default=-2) + 2
+        """Where the next sender begins: above all before it, which may have stored a number that they never said."""
+        return next(self._firsts)
 
     def check(self) -> None:
         """Nothing is missing, doubled or out of order."""
@@ -46,11 +47,11 @@ class Numbers:
 
     async def finish(self, by: zmesh.AgentNetwork, home: Path) -> None:
         """Have a sender send some more to the receiver that lives, and wait until all that was ever said is done."""
-        async with child("send", home, by, self.first) as sender:
+        async with child("send", home, by, self.first()) as sender:
             last = self.last()
             await until(lambda: self.last() > last, "it goes on")
         self.said += sender.printed
-        async with child("send", home, by, self.first):  # what it has said may wait in its journal for its next life
+        async with child("send", home, by, self.first()):  # what it has said may wait in its journal for its next life
             await until(lambda: self.last() >= max(self.said), "everything said is done", AGAIN_S)
         self.check()
 
@@ -85,7 +86,7 @@ async def test_a_sender_killed_at_a_step_of_a_commit(home: Path, tmp_path: Path,
         a = await mesh.node("a")
         async with child("receive", home, a, numbers.database):
             for commit in LIVES:
-                async with killed_at("send", home, a, numbers.first, f"{step}:{commit}") as sender:
+                async with killed_at("send", home, a, numbers.first(), f"{step}:{commit}") as sender:
                     pass
                 numbers.said += sender.printed
             await numbers.finish(a, home)
@@ -97,7 +98,7 @@ async def test_a_receiver_killed_at_a_step_of_a_commit(home: Path, tmp_path: Pat
     numbers = Numbers(tmp_path / "numbers.sqlite")
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
-        async with child("send", home, a, numbers.first) as sender:
+        async with child("send", home, a, numbers.first()) as sender:
             for commit in LIVES[1:]:
                 async with killed_at("receive", home, a, numbers.database, f"{step}:{commit}"):
                     pass
@@ -115,10 +116,10 @@ async def test_both_killed_when_one_is_at_a_step_of_a_commit(home: Path, tmp_pat
         for commit in LIVES[1:]:
             at = f"{step}:{commit}"
             receiving = child("receive", home, a, numbers.database)
-            async with receiving, killed_at("send", home, a, numbers.first, at) as sender:
+            async with receiving, killed_at("send", home, a, numbers.first(), at) as sender:
                 pass
             numbers.said += sender.printed
-            sending = child("send", home, a, numbers.first)
+            sending = child("send", home, a, numbers.first())
             async with sending as sender, killed_at("receive", home, a, numbers.database, at):
                 pass
             numbers.said += sender.printed
@@ -137,7 +138,7 @@ async def test_stopped_until_it_is_taken_for_dead(home: Path, tmp_path: Path, vi
         a = await mesh.node("a")
         async with (
             child("receive", home, a, numbers.database) as receiver,
-            child("send", home, a, numbers.first) as sender,
+            child("send", home, a, numbers.first()) as sender,
         ):
             await until(lambda: numbers.last() > 10, "it has begun")
             stopped = sender if victim == "send" else receiver
