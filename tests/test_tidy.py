@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 import re
 import tokenize
 from collections.abc import Iterable, Iterator
@@ -29,10 +30,11 @@ LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
 
 @pytest.fixture(scope="module", autouse=True)
 def _forget_the_trees() -> Iterator[None]:
-    """They are millions of objects, through which each later collection of garbage would look."""
+    """They are millions of objects, through which each collection of garbage would look."""
+    gc.disable()
     yield
     _nodes.cache_clear()
-    _comments.cache_clear()
+    gc.enable()
 
 
 def _name(path: Path) -> str:
@@ -45,8 +47,10 @@ def _nodes(path: Path) -> list[ast.AST]:
     return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
 
 
-@functools.cache
-def _comments(path: Path) -> list[str]:
+def _comments(path: Path, wanted: re.Pattern[str]) -> list[str]:
+    """All its comments, if the file has what is wanted anywhere."""
+    if not wanted.search(path.read_text(encoding="utf-8")):
+        return []
     with path.open("rb") as source:
         tokens = [token for token in tokenize.tokenize(source.readline) if token.type == tokenize.COMMENT]
     return [f"{_name(path)}:{token.start[0]}: {token.string}" for token in tokens]
@@ -55,7 +59,7 @@ def _comments(path: Path) -> list[str]:
 def test_waivers_name_their_rule_and_their_reason() -> None:
     bare = []
     for path in SHIPPED:
-        for comment in _comments(path):
+        for comment in _comments(path, WAIVER):
             found = WAIVER.search(comment)
             if found and not (found["codes"] and found["reason"].strip(" #")):
                 bare.append(comment)
@@ -63,7 +67,7 @@ def test_waivers_name_their_rule_and_their_reason() -> None:
 
 
 def test_nothing_is_left_for_later() -> None:
-    marks = [comment for path in OURS for comment in _comments(path) if LEFT_FOR_LATER.search(comment)]
+    marks = [comment for path in OURS for comment in _comments(path, LEFT_FOR_LATER) if LEFT_FOR_LATER.search(comment)]
     assert marks == []
 
 

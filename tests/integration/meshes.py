@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 PATIENCE_S = 60.0  # for what takes milliseconds on an idle machine: only a test that has failed waits this long
 POLL_S = 0.002
+SLOW_POLL_S = 0.025  # in a long wait: looking every 2 ms would cost more than two idle nodes do
 LOOPBACK = "tcp://127.0.0.1:0"
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
@@ -37,10 +38,11 @@ Test = Callable[..., Awaitable[None]]
 
 async def until(condition: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> None:
     """Wait until a condition holds; one that never does fails the test, which says ``what`` it waited for."""
-    deadline = time.monotonic() + patience_s
+    began = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline, f"waited {patience_s:g} s in vain until {what}"
-        await asyncio.sleep(POLL_S)
+        waited_s = time.monotonic() - began
+        assert waited_s < patience_s, f"waited {patience_s:g} s in vain until {what}"
+        await asyncio.sleep(min(POLL_S + waited_s / 20, SLOW_POLL_S))
 
 
 def run(main: Awaitable[None], loop: str = "uvloop") -> None:

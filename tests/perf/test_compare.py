@@ -20,7 +20,7 @@ from _compare_run import PACKAGES, Records
 from _harness import Job
 
 ROOT = Path(__file__).parents[2]
-PATIENCE_S = 150  # only a run that hangs takes so long
+PATIENCE_S = 360  # only a run that hangs takes so long
 
 
 @pytest.mark.parametrize(

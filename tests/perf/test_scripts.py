@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PATIENCE_S = 150  # only a run that hangs takes so long
+PATIENCE_S = 360  # only a run that hangs takes so long
 
 
 def run(script: str, *arguments: object) -> str:

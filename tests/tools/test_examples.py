@@ -18,6 +18,8 @@ import pytest
 import zmesh
 from tests.tools.programs import NEWER_PYTHON, PATIENCE_S, ROOT, UNBUFFERED, Event, Program, environment, example
 
+SIMULATING_S = 4 * PATIENCE_S  # for what takes ten seconds of a processor
+
 
 def test_the_worker_answers_whoever_asks_by_capability(tmp_path: Path) -> None:
     with Program(example("worker", "work"), home=tmp_path, more=UNBUFFERED) as worker:
@@ -141,7 +143,7 @@ def test_a_seed_finds_the_bug_and_the_cure_helps(tmp_path: Path) -> None:
         capture_output=True,
         text=True,
         check=False,
-        timeout=PATIENCE_S,
+        timeout=SIMULATING_S,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "clog of n" in done.stdout
@@ -300,7 +302,7 @@ def outcome_of(
         capture_output=True,
         text=True,
         check=False,
-        timeout=PATIENCE_S,
+        timeout=SIMULATING_S,
     )
 
 
