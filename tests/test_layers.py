@@ -176,6 +176,14 @@ def test_the_library_is_loaded_when_it_is_used() -> None:
     assert told.stdout == "False 1024\n"
 
 
+@pytest.mark.parametrize("collects", [True, False])
+def test_loading_leaves_the_collector_as_it_was_and_mdns_for_later(collects: bool) -> None:
+    program = f"import gc, sys, zmesh; {collects} or gc.disable(); zmesh.run; print(gc.isenabled(), *sys.modules)"
+    told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
+    assert told.stdout.split()[0] == str(collects)
+    assert "zeroconf" not in told.stdout.split()
+
+
 def test_every_public_name_can_be_had_and_no_other() -> None:
     assert set(api.__all__) <= set(dir(zmesh))
     assert zmesh.AgentNetwork is api.AgentNetwork

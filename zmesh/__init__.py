@@ -10,6 +10,7 @@ async def main() -> None:
 zmesh.run(main())
 """
 
+import gc
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -23,7 +24,13 @@ else:
         """Import the library when one of its names is first used, because ``zmesh.patterns`` does not need it."""
         if name.startswith("__") and name != "__all__":  # tools ask every module for such names
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
-        api = import_module("zmesh.api")
+        collects = gc.isenabled()
+        gc.disable()  # imports make little garbage, and looking for it takes a seventh of their time
+        try:
+            api = import_module("zmesh.api")
+        finally:
+            if collects:
+                gc.enable()
         globals().update({each: getattr(api, each) for each in api.__all__}, __all__=api.__all__)
         if name not in globals():
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self
 import uvloop
 
 import zmesh
+from zmesh import NetworkConfig
 from zmesh.config import PRESETS, Preset, Timings
 from zmesh.messaging.link import Link
 from zmesh.node import Node
@@ -78,9 +79,9 @@ def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)
 
 
-def config(home: Path, node_id: str | None, **settings: Any) -> zmesh.NetworkConfig:
+def config(home: Path, node_id: str | None, **settings: Any) -> NetworkConfig:
     """A node that nobody outside of the test finds."""
-    return zmesh.NetworkConfig(**({"home": home, "node_id": node_id, "listen": LOOPBACK, "mdns": False} | settings))
+    return NetworkConfig(**({"home": home, "node_id": node_id, "listen": LOOPBACK, "mdns": False} | settings))
 
 
 class Mesh:

@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -18,7 +18,9 @@ from zmesh.discovery.addresses import (
     advertised_hosts,
     watch_addresses,
 )
-from zmesh.discovery.mdns import MdnsDiscovery
+
+if TYPE_CHECKING:
+    from zmesh.discovery.mdns import MdnsDiscovery
 
 Addresses = Sequence[tuple[str, int]]
 
@@ -149,6 +151,8 @@ class Discovery:
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
 
     def _make_mdns(self) -> MdnsDiscovery:
+        from zmesh.discovery.mdns import MdnsDiscovery  # a tenth of the start of a node that does without
+
         return MdnsDiscovery(
             mesh_id=self._own.mesh_id,
             node_id=self._own.node_id,
