@@ -246,6 +246,7 @@ async def test_observing_lists_what_a_short_program_did_and_no_more(home: Path, 
         await phone.state.get("wallet")
         name = phone.node_id.partition("/")[0]
         await phone.leave_network()
+        await until(lambda: hub.registry.is_alone, "the hub asks it no more")
         listed = {(each.node, each.what) for each in (await hub.policy_status()).refusals}
     acts = ["publish to gossip", "subscribe to secrets", "write diary", "read wallet"]
     assert listed == {(name, act) for act in acts}

@@ -89,12 +89,12 @@ def test_patterns(rows_of: Any, case: str, metric: str) -> None:
     ],
 )
 def test_state(rows_of: Any, case: str, metric: str) -> None:
-    rows = rows_of("state.py", "--case", case, "--scale", 0.002)
+    rows = rows_of("state.py", "--case", case, "--scale", 0.002, "--loop", "uvloop")
     assert {row["metric"]: row["value"] for row in rows}[metric] > 0
 
 
 def test_coordinator(rows_of: Any) -> None:
-    rows = rows_of("coordinator.py", "--case", "keyed-lookup", "--scale", 0.02)
+    rows = rows_of("coordinator.py", "--case", "keyed-lookup", "--scale", 0.02, "--loop", "asyncio")
     assert {row["metric"]: row["value"] for row in rows}["times_by_id"] > 0
 
 
@@ -107,7 +107,8 @@ def test_broadcasts_reach_every_node(rows_of: Any) -> None:
 
 
 def test_durable_messages(rows_of: Any) -> None:
-    values = {(row["case"], row["metric"]): row["value"] for row in rows_of("durable.py", "--scale", 0.001)}
+    rows = rows_of("durable.py", "--scale", 0.001, "--loop", "uvloop")
+    values = {(row["case"], row["metric"]): row["value"] for row in rows}
     assert values["delivered/256", "lost"] == values["handled/256", "lost"] == 0
     assert values["delivered/256", "messages_per_second"] > 0
     assert values["one-at-a-time/256", "p99_in_fdatasyncs"] > 0

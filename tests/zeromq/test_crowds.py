@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 
 from tests.zeromq.mesh import Mesh, Node, has_judged_all, wait_for
+from zmesh.config import PRESETS, MembershipSettings, Preset
 from zmesh.zeromq import admission
 
 ROOT = Path(__file__).parents[2]
-CROWD = 34  # more than are near: the mesh grows through both kinds of view
+NEAR = 12  # and not the usual 32: so many threads of one process can keep each other from answering in time
+CROWD = NEAR + 4  # the mesh grows through both kinds of view
 KILLED = 3
 PATIENCE_S = 90.0  # for what takes some seconds: all of them share this process
 
@@ -29,6 +31,7 @@ def test_a_crowd_joins_and_some_are_killed_and_nobody_is_accused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "QUIET_S", 0.5)  # so soon is told of those who hung up
+    monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=NEAR)))
     mesh = Mesh(tmp_path, "lab")
     with ExitStack() as stack:
         nodes = [stack.enter_context(Node(mesh.identity(f"n{number}"))) for number in range(CROWD)]
