@@ -245,3 +245,37 @@ def test_a_program_that_ends_after_its_first_message_acknowledges_it() -> None:
     finally:
         simulation.close()
     assert outcomes == ["delivered"]
+
+
+@pytest.mark.parametrize("stays_s", [0.0, 60.0], ids=["ends", "stays"])
+def test_a_message_after_a_long_pause_is_acknowledged(stays_s: float) -> None:
+    """The connection that the acknowledgement needs was closed meanwhile, as unused."""
+    outcomes: list[str] = []
+
+    def network_of(place: Place) -> AgentNetwork:
+        return AgentNetwork(place.network.config.with_changes(idle_link_s=5.0), place.planes)
+
+    async def take_two(place: Place) -> None:
+        async with network_of(place) as network:
+            agent = await network.register_agent(9)
+            for _ in range(2):
+                await anext(agent)
+            await asyncio.sleep(stays_s)
+
+    async def send_two(place: Place) -> None:
+        async with network_of(place) as network:
+            agent = await network.register_agent(7)
+            await network.registry.wait_for_agent(9)
+            for pause_s in (0.0, 10.0):
+                await asyncio.sleep(pause_s)
+                await (await agent.send(9, b"")).delivered(1.0)
+            outcomes.append("delivered")
+
+    simulation = Simulation(0)
+    try:
+        simulation.start("taker", take_two)
+        simulation.start("sender", send_two)
+        direct(simulation.world, simulation.until(lambda: outcomes, 20.0, "the sender knows"))
+    finally:
+        simulation.close()
+    assert outcomes == ["delivered"]

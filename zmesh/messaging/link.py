@@ -304,6 +304,7 @@ class Link(Outbox):
     # -- sending frames without records --------------------------------------------------------------------------------
 
     def _send_bare(self, flags: int, first: int = 0) -> None:
+        self._last_used = self._clock()  # a node that only receives uses the link too, for its acknowledgements
         notes = self.notes
         if not self._transmit((self._encode(first, [], flags),)):
             self.notes = notes  # for the next connection; records are held by the session
@@ -461,6 +462,7 @@ class Link(Outbox):
             self._send_probe()
         if self.transport.is_open and self.is_idle() and now - self._last_used > self._table.idle_link_s:
             self.transport.close()
+            self._has_been_connected = False  # the next connection replaces none that was lost
         return self.transport.is_open or not self.is_idle() or self.sending.next_deadline() is not None
 
     def is_idle(self) -> bool:
@@ -561,6 +563,7 @@ class Link(Outbox):
     def open(self) -> None:
         self._table.wake(self)
         if self._address is not None and not self.transport.is_open:
+            self._last_used = self._clock()
             try:
                 self.transport.open(self._address)
             except OSError as error:  # no descriptors are left, most likely; the next probe tries again
