@@ -25,7 +25,8 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -39,7 +40,8 @@ from zmesh.tools.door_socket import DOOR, is_of_this_user, is_stopped, short_nam
 from zmesh.tools.loading import loading
 
 VERSION: Final = 1
-GREETING_S: Final = 10  # a node that does not greet within this time is blocked by a handler
+TURN_S: Final = 1.0  # how long one node may keep the others from being asked
+GREETING_S: Final = 10.0  # a node that does not greet within this time is blocked by a handler
 READ_BYTES: Final = 64 * 1024
 MAX_MESSAGE_BYTES: Final = 128 * 1024 * 1024  # a payload has at most 64 MiB
 SETTINGS: Final = ("home", "mesh", "config")  # they identify the mesh and its nodes
@@ -76,40 +78,53 @@ def _asked(words: list[str]) -> int:
         from zmesh.tools.options import Parser
 
         Parser(prog="zmesh").parse_args(words)
-    if not {"-h", "--help", "--version"}.isdisjoint(words) or not words:
+    if not {"-h", "--help", "--version"}.isdisjoint(words) or words[:1] in ([], ["completion"]):
         return ELSEWHERE
-    for path in _doors(words):
-        with socket.socket(socket.AF_UNIX) as connection:
-            answers = _greet(connection, path)
-            if answers is not None:
-                return _ask(connection, answers, words)
-    return ELSEWHERE
+    with contextlib.ExitStack() as stack:
+        answers = _first_to_greet((_connect(path, stack) for path in _doors(words)), _patience_s(words))
+        return ELSEWHERE if answers is None else _ask(answers, words)
 
 
-def _greet(connection: socket.socket, path: Path) -> _Answers | None:
-    """Connect to a node of this user. Returns None if it does not answer.
+def _connect(path: Path, stack: contextlib.ExitStack) -> _Answers | None:
+    """Connect to a node of this user, until the stack ends. Returns None if none listens there."""
+    connection = stack.enter_context(socket.socket(socket.AF_UNIX))
+    with contextlib.suppress(OSError), short_name(path) as name:
+        connection.settimeout(TURN_S)
+        connection.connect(name)
+        if is_of_this_user(connection):
+            return _Answers(connection)
+    return None
+
+
+def _first_to_greet(nodes: Iterable[_Answers | None], patience_s: float) -> _Answers | None:
+    """Wait for each node in turn. Busy ones get further turns, since some commands need a node; stopped ones get none.
 
     Errors are only ignored here. Once a node has received a command, the command must not be executed a second time.
     """
-    with contextlib.suppress(OSError), short_name(path) as name:
-        connection.settimeout(1.0)
-        connection.connect(name)
-        answers = _Answers(connection)
-        if is_of_this_user(connection) and _greeting(connection, answers) == ["zmesh", VERSION]:
-            connection.settimeout(None)
-            return answers
-    return None
+    deadline = time.monotonic() + patience_s
+    while True:
+        busy = []
+        for answers in filter(None, nodes):
+            try:
+                if next(answers, None) == ["zmesh", VERSION]:
+                    answers.connection.settimeout(None)
+                    return answers
+            except TimeoutError:
+                if not is_stopped(answers.connection):
+                    busy.append(answers)
+            except OSError:
+                continue
+        if not busy or time.monotonic() >= deadline:
+            return None
+        nodes = busy
 
 
-def _greeting(connection: socket.socket, answers: _Answers) -> list[Any] | None:
-    """Wait for a node that is busy, since some commands need it, but not for one that is stopped."""
-    for _ in range(GREETING_S):
-        try:
-            return next(answers, None)
-        except TimeoutError:
-            if is_stopped(connection):
-                break
-    return None
+def _patience_s(words: Sequence[str]) -> float:
+    """How long to wait for a busy node: no longer than ``--timeout``."""
+    try:
+        return min(GREETING_S, float(_flags(words).get("timeout", GREETING_S)))
+    except ValueError:  # the command reports it
+        return GREETING_S
 
 
 def _doors(words: Sequence[str]) -> list[Path]:
@@ -117,6 +132,7 @@ def _doors(words: Sequence[str]) -> list[Path]:
     try:
         flags = _flags(words)
         named = flags.pop("node", "").replace("/", "+")
+        flags.pop("timeout", None)
         chosen = chosen_elsewhere([each for each in COMMON_SETTINGS if each.key in SETTINGS], flags)
         config = NetworkConfig(**PLAIN_SETTINGS | {key: chosen.get(key) for key in ("home", "mesh")})  # type: ignore[arg-type]  # checked when they were read
         doors = (config.home / config.mesh_name / "nodes").glob(f"*/{DOOR}")
@@ -126,13 +142,13 @@ def _doors(words: Sequence[str]) -> list[Path]:
 
 
 def _flags(words: Sequence[str]) -> dict[str, str]:
-    """Read the flags for home, mesh, configuration file and node."""
+    """Read the flags for home, mesh, configuration file, node and timeout."""
     flags = {}
     for at, word in enumerate(words):
         if word == "--":
             break
         name, has_value, value = word.partition("=")
-        if name.removeprefix("--") in (*SETTINGS, "node") and name.startswith("--"):
+        if name.removeprefix("--") in (*SETTINGS, "node", "timeout") and name.startswith("--"):
             flags[name.removeprefix("--")] = value if has_value else "".join(words[at + 1 : at + 2])
     return flags
 
@@ -141,7 +157,7 @@ class _Answers(Iterator[list[Any]]):
     """Iterates over the objects that a node sends."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._connection = connection
+        self.connection = connection
         self._unpacker = new_unpacker()
 
     def __next__(self) -> list[Any]:
@@ -150,7 +166,7 @@ class _Answers(Iterator[list[Any]]):
                 return list(answer)
             data = b""
             with contextlib.suppress(ConnectionError):  # a killed node ends the connection in either way
-                data = self._connection.recv(READ_BYTES)
+                data = self.connection.recv(READ_BYTES)
             if not data:
                 raise StopIteration
             self._unpacker.feed(data)
@@ -160,8 +176,9 @@ def new_unpacker() -> msgpack.Unpacker:
     return msgpack.Unpacker(max_buffer_size=MAX_MESSAGE_BYTES)
 
 
-def _ask(connection: socket.socket, answers: _Answers, words: Sequence[str]) -> int:
+def _ask(answers: _Answers, words: Sequence[str]) -> int:
     """Let the node execute the command. Returns the exit code, or ``ELSEWHERE``."""
+    connection = answers.connection
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)

@@ -181,6 +181,17 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
             node.signal(signal.SIGCONT)
 
 
+def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
+    with start_node(tmp_path, "--name", "desk") as started, socket.socket(socket.AF_UNIX) as hanging:
+        started.event("banner")
+        door = tmp_path / "default" / "nodes" / "asked-first" / "door"
+        door.parent.mkdir()
+        with short_name(door) as name:
+            hanging.bind(name)
+        hanging.listen()
+        assert run("zmesh", "ready", home=tmp_path).returncode == 0
+
+
 def test_a_node_that_is_busy_is_waited_for(tmp_path: Path) -> None:
     """Else the command would join by itself, and say that no node runs."""
     door = tmp_path / "default" / "nodes" / "desk" / "door"
