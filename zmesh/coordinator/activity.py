@@ -77,7 +77,7 @@ class MeshActivity:
 
     async def losses(self, timeout_s: float) -> list[Loss]:
         """See ``AgentNetwork.all_losses``."""
-        records = [each for each in self._registry._records_here() if each.tells_activity and not each.client]
+        records = [each for each in self._registry.records_up() if each.tells_activity and not each.client]
         others = [each.node_id for each in records if each.node_id != self._own][:MAX_REPORTED]
         told = await asyncio.gather(*(self._losses_of(node_id, timeout_s) for node_id in others))
         own = self._runtime.losses.ledger.losses()[-MAX_REPORTED:]

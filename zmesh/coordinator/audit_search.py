@@ -58,7 +58,7 @@ class AuditSearch:
         """See ``AgentNetwork.search_audit_logs``."""
         own = self._runtime.node_id
         machines = {machine_of(own): own}  # the nodes of a machine have one log
-        for record in self._registry._records_here():
+        for record in (*self._registry.records_up(), *self._registry._records_here()):  # suspected nodes last
             if not record.client:
                 machines.setdefault(machine_of(record.node_id), record.node_id)
         for node in self._registry.nodes(NodeStatus.DISCONNECTED):

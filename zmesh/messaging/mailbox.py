@@ -1086,6 +1086,7 @@ class Mailboxes(dict[int, Mailbox]):
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock)
         # after a change of the policy, while the records of some senders are missing
         self._judge_at = self._judge_until = inf
+        self._undecided: dict[tuple[str, int], None] | None = None  # by node and agent; None for all
         runtime.call_each_tick(self._judge_again)
 
     def open(
@@ -1124,6 +1125,7 @@ class Mailboxes(dict[int, Mailbox]):
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
         now = self._runtime.clock()
         self._judge_at, self._judge_until = now, now + UNKNOWN_S
+        self._undecided = None
         self._judge_again(now)
 
     def _judge_again(self, now: float) -> None:
@@ -1131,15 +1133,19 @@ class Mailboxes(dict[int, Mailbox]):
         if now < self._judge_at:
             return
         access, is_last = self._runtime.access, now >= self._judge_until
-        self._judge_at = inf
+        open_before, undecided = self._undecided, dict[tuple[str, int], None]()
+        self._judge_at, self._undecided = inf, undecided
 
         def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
             node_id, to_agent = message.sender_node or "", message.to_agent
+            if open_before is not None and (node_id, message.from_agent) not in open_before:
+                return True
             if message.group is None and to_agent is not None:
                 verdict = access.may_send(node_id, message.from_agent, to_agent)
             else:
                 verdict = access.may_publish(node_id, message.group, message.from_agent)
             if verdict is None and not is_last:
+                undecided[node_id, message.from_agent] = None
                 self._judge_at = now + JUDGE_AGAIN_S
             return if_unknown if verdict is None else verdict
 
