@@ -71,11 +71,16 @@ def in_loop(test: Test) -> Callable[..., None]:
     return runs
 
 
+def wait_for_subscriptions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Joining, leaving and publishing wait for a peer that stands still, and not only for 2 s."""
+    for name in ("GROUP_TIMEOUT_S", "SUBSCRIBE_TIMEOUT_S"):
+        monkeypatch.setattr(f"zmesh.messaging.groups.{name}", PATIENCE_S)
+
+
 def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes neither suspect a peer that stands still for a few seconds, nor go on without its subscriptions."""
     monkeypatch.setitem(PRESETS, "lan", Preset(Timings(suspect_after_s=20.0, dead_after_s=30.0)))
-    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+    wait_for_subscriptions(monkeypatch)
     monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)
 
 

@@ -9,7 +9,17 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, link_of, node_of, read, until
+from tests.integration.meshes import (
+    PATIENCE_S,
+    Mesh,
+    agents,
+    in_loop,
+    link_of,
+    node_of,
+    read,
+    until,
+    wait_for_subscriptions,
+)
 from tests.integration.test_groups import Ear
 from zmesh.coordinator import coordinator
 from zmesh.core.broadcast import PublisherEffect, TellSubscriber
@@ -24,8 +34,7 @@ from zmesh.zeromq.sockets import NoMoreFiles, SubSocket
 @pytest.fixture(autouse=True)
 def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """Joining, leaving and the first publication wait for the other nodes, however busy the machine is."""
-    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+    wait_for_subscriptions(monkeypatch)
 
 
 def groups_at(network: zmesh.AgentNetwork) -> Groups:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until
+from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until, wait_for_subscriptions
 from tests.integration.test_groups import Ear
 from zmesh import node as node_module
 from zmesh.config import PRESETS, MembershipSettings, Preset, Timings
@@ -42,8 +42,7 @@ def near_size(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
 def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """Views are made seconds apart while a mesh grows."""
     monkeypatch.setattr(groups, "FIRST_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(groups, "SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(groups, "GROUP_TIMEOUT_S", PATIENCE_S)
+    wait_for_subscriptions(monkeypatch)
 
 
 @pytest.fixture

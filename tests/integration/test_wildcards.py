@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, link_of, until
+from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, link_of, until, wait_for_subscriptions
 from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
 from zmesh.core.broadcast import TopicPublisher
@@ -22,8 +22,7 @@ from zmesh.wire.data import TopicNote, TopicNoteKind
 @pytest.fixture(autouse=True)
 def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """Joining, leaving and the first publication wait for the other nodes, however busy the machine is."""
-    monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+    wait_for_subscriptions(monkeypatch)
 
 
 async def member(node: zmesh.AgentNetwork, agent_id: int, *groups: str) -> Ear:

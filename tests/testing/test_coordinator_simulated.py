@@ -222,60 +222,39 @@ def test_incidents_end_with_the_network_and_begin_again_with_the_next_join() -> 
     run(scenario)
 
 
-def test_a_program_that_ends_after_its_first_message_acknowledges_it() -> None:
-    """The acknowledgement needs a connection in the other direction, which is only just being made."""
-    outcomes: list[str] = []
-
-    async def take_one(place: Place) -> None:
-        async with place.network as network:
-            await anext(await network.register_agent(9))
-
-    async def send_one(place: Place) -> None:
-        async with place.network as network:
-            agent = await network.register_agent(7)
-            await network.registry.wait_for_agent(9)
-            await (await agent.send(9, b"only this")).delivered()
-            outcomes.append("delivered")
-
-    simulation = Simulation(0)
-    try:
-        simulation.start("taker", take_one)
-        simulation.start("sender", send_one)
-        direct(simulation.world, simulation.until(lambda: outcomes, 20.0, "the sender knows"))
-    finally:
-        simulation.close()
-    assert outcomes == ["delivered"]
-
-
-@pytest.mark.parametrize("stays_s", [0.0, 60.0], ids=["ends", "stays"])
-def test_a_message_after_a_long_pause_is_acknowledged(stays_s: float) -> None:
-    """The connection that the acknowledgement needs was closed meanwhile, as unused."""
-    outcomes: list[str] = []
+@pytest.mark.parametrize(
+    ("pauses_s", "stays_s"),
+    [((0.0,), 0.0), ((0.0, 10.0), 0.0), ((0.0, 10.0), 60.0)],
+    ids=["ends after the first", "ends after a pause", "stays after a pause"],
+)
+def test_a_message_is_acknowledged_without_a_connection_back(pauses_s: tuple[float, ...], stays_s: float) -> None:
+    """The receiver has not connected to the sender yet, or has closed that connection as unused."""
+    delivered: list[float] = []
 
     def network_of(place: Place) -> AgentNetwork:
         return AgentNetwork(place.network.config.with_changes(idle_link_s=5.0), place.planes)
 
-    async def take_two(place: Place) -> None:
+    async def take(place: Place) -> None:
         async with network_of(place) as network:
             agent = await network.register_agent(9)
-            for _ in range(2):
+            for _ in pauses_s:
                 await anext(agent)
-            await asyncio.sleep(stays_s)
+            if stays_s:
+                await asyncio.sleep(stays_s)
 
-    async def send_two(place: Place) -> None:
+    async def send(place: Place) -> None:
         async with network_of(place) as network:
             agent = await network.register_agent(7)
             await network.registry.wait_for_agent(9)
-            for pause_s in (0.0, 10.0):
+            for pause_s in pauses_s:
                 await asyncio.sleep(pause_s)
                 await (await agent.send(9, b"")).delivered(1.0)
-            outcomes.append("delivered")
+                delivered.append(pause_s)
 
     simulation = Simulation(0)
     try:
-        simulation.start("taker", take_two)
-        simulation.start("sender", send_two)
-        direct(simulation.world, simulation.until(lambda: outcomes, 20.0, "the sender knows"))
+        simulation.start("taker", take)
+        simulation.start("sender", send)
+        direct(simulation.world, simulation.until(lambda: len(delivered) == len(pauses_s), 20.0, "the sender knows"))
     finally:
         simulation.close()
-    assert outcomes == ["delivered"]

@@ -434,6 +434,7 @@ def test_who_has_no_vote_learns_that_nobody_leads_and_when_somebody_does() -> No
 
 def test_a_program_that_tries_again_without_a_pause_lets_its_node_run() -> None:
     turns: list[bool] = []
+    written: list[int] = []
 
     async def insist(place: Place) -> None:
         async with place.network as network:
@@ -441,7 +442,7 @@ def test_a_program_that_tries_again_without_a_pause_lets_its_node_run() -> None:
                 later = asyncio.get_running_loop().create_future()
                 asyncio.get_running_loop().call_soon(later.set_result, None)
                 try:
-                    await network.state.strong("colour").put(b"blue")
+                    written.append(await network.state.strong("colour").put(b"blue"))
                 except zmesh.MinorityPartition:
                     turns.append(later.done())
                 await asyncio.sleep(0.5)
@@ -449,7 +450,7 @@ def test_a_program_that_tries_again_without_a_pause_lets_its_node_run() -> None:
     async def scenario(simulation: Simulation) -> None:
         await asyncio.sleep(5.0)  # so that the others are older, and get the votes
         simulation.start("n3", insist)
-        await asyncio.sleep(10.0)
+        await simulation.until(lambda: len(written) > 20, 20.0, "a value, and three votes")
         with simulation.rules(*between(("n0",), ("n1", "n2")), *between(("n1",), ("n2",))):
             await simulation.until(lambda: len(turns) == 3, 20.0, "refusals")
 
