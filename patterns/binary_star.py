@@ -236,8 +236,8 @@ STATES: Final = StateTable(
 class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     """One of the two servers. ``started_at_ms`` is the time since the epoch: tokens grow with it, across restarts.
 
-    With ``holds_data`` the active server has what its peer may lack, such as the map of a Clone. After it was
-    suspended, it claims to go on, and does so unless the peer has taken over meanwhile.
+    With ``holds_data`` the active server has what its peer may lack, such as the map of a Clone. If it is suspended,
+    it becomes active again afterwards, unless the peer has taken over meanwhile.
     """
 
     def __init__(

@@ -151,7 +151,7 @@ class Discovery:
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
 
     def _make_mdns(self) -> MdnsDiscovery:
-        from zmesh.discovery.mdns import MdnsDiscovery  # a tenth of the start of a node that does without
+        from zmesh.discovery.mdns import MdnsDiscovery  # slow to import, and not every node needs it
 
         return MdnsDiscovery(
             mesh_id=self._own.mesh_id,

@@ -1129,7 +1129,10 @@ class Mailboxes(dict[int, Mailbox]):
         self._judge_again(now)
 
     def _judge_again(self, now: float) -> None:
-        """Senders that stay unknown lose their streams. Their messages stay: their agents may have ended since."""
+        """Apply a new policy, and apply it again to senders whose records are missing, for ``UNKNOWN_S``.
+
+        A sender that is still unknown then loses its streams. Its messages stay, since its agent may just have ended.
+        """
         if now < self._judge_at:
             return
         access, is_last = self._runtime.access, now >= self._judge_until
