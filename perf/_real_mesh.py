@@ -25,12 +25,12 @@ from _harness import Measured
 from msgspec.structs import replace
 
 from zmesh.config import PRESETS, Timings
+from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
 from zmesh.model import now_ms
 from zmesh.ports import ControlNotice, PeerNotice
 from zmesh.security import Identity, Keystore, NodeKeys, Verifier
-from zmesh.zeromq.control import ControlPlane
-from zmesh.zeromq.sockets import bind_port_block
+from zmesh.transport.zeromq import bind_port_block
 
 # -- the process that hosts control planes, told what to do in lines of JSON -------------------------------------------
 

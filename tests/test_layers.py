@@ -46,7 +46,8 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "state/strong": frozenset({"*", "msgspec"}),
     "state/etcd.py": frozenset({"*"}),
     "etcd.py": frozenset({"*", "aiohttp", "msgspec"}),
-    "zeromq": frozenset({"*", "msgspec", "zmq"}),
+    "transport": frozenset({"*", "msgspec", "zmq"}),
+    "control": frozenset({"*", "msgspec", "zmq"}),
     "gateway": frozenset({"*", "msgpack", "msgspec", "prometheus_client", "starlette", "uvicorn"}),
     "patterns": frozenset({"*", "zmq"}),
     "tools": frozenset({"*", "msgpack", "msgspec"}),
@@ -65,7 +66,7 @@ BROKEN_ON_PURPOSE = {
     "the simulator knows no sockets": ("testing/planted.py", "import socket"),
     "the simulator needs no ZeroMQ, whatever it imports": (
         "messaging/link.py",
-        "import zmesh.zeromq.sockets",
+        "import zmesh.transport.zeromq",
     ),
     "patterns work without a mesh": ("patterns/planted.py", "import zmesh.config"),
     "the programs use the public API alone (zmesh and zmesh.security)": (

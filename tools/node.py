@@ -372,7 +372,7 @@ def enrolling_report(config: NetworkConfig) -> Report | None:
     """Tell which addresses will be asked; None if there is no need. Raises ``InvitationError``, ``KeystoreError``."""
     if config.join is None:
         return None
-    from zmesh.zeromq.planes import ENROL_TIMEOUT_S  # imports the network modules
+    from zmesh.control.planes import ENROL_TIMEOUT_S  # imports the network modules
 
     invitation = zmesh.security.parse_join_string(config.join)
     keystore = zmesh.security.Keystore(config.home, config.mesh or invitation.mesh)

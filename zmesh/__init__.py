@@ -14,7 +14,7 @@ import gc
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from zmesh.version import __version__ as __version__
+from zmesh.version import __version__
 
 if TYPE_CHECKING:
     from zmesh.api import *

@@ -93,7 +93,7 @@ class AgentNetwork:
 
     async def _start(self, addresses: Sequence[str]) -> Node:
         if (planes := self._planes) is None:
-            from zmesh.zeromq.planes import ZmqPlanes  # not at the top: a simulated network does not need sockets
+            from zmesh.control.planes import ZmqPlanes  # not at the top: a simulated network does not need sockets
 
             planes = ZmqPlanes()
         credentials = await planes.take_credentials(self.config)

@@ -1,6 +1,6 @@
 """The interfaces between a node and its surroundings: credentials, control plane, the data plane's carrier, discovery.
 
-``AgentNetwork`` uses the ``Planes`` that it is given, by default the ZeroMQ ones (``zmesh/zeromq/planes.py``); the
+``AgentNetwork`` uses the ``Planes`` that it is given, by default the ZeroMQ ones (``zmesh/control/planes.py``); the
 simulator has its own. ``Node`` and everything above it access sockets, threads, files and clocks only through these
 interfaces.
 """

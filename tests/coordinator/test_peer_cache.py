@@ -10,6 +10,7 @@ import pytest
 
 from tests.integration.meshes import until
 from zmesh.config import NetworkConfig
+from zmesh.control.planes import KeystoreCredentials, take_identity
 from zmesh.coordinator import coordinator
 from zmesh.coordinator.coordinator import DIALLED_AT_ONCE, MAX_REMEMBERED, PeerCache
 from zmesh.core.membership.messages import MemberEvent, MemberEventKind, NodeRecord
@@ -17,7 +18,6 @@ from zmesh.errors import KeystoreError
 from zmesh.model import now_ms
 from zmesh.ports import IncidentNotice
 from zmesh.registry.registry import Registry
-from zmesh.zeromq.planes import KeystoreCredentials, take_identity
 
 
 def _record(name: str, *, client: bool = False) -> NodeRecord:

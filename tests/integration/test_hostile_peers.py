@@ -16,16 +16,16 @@ import pytest
 import zmq
 
 import zmesh
+from tests.control import mesh as control_mesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, until
-from tests.zeromq import mesh as control_mesh
 from zmesh.model import now_ms
 from zmesh.security import Keystore
 from zmesh.testing import inspect_node
+from zmesh.transport.zeromq import client_socket
 from zmesh.wire.data import FLAG_PROBE as PROBE
 from zmesh.wire.data import FLAG_RESET as RESET
 from zmesh.wire.data import Kind
 from zmesh.wire.limits import MAX_PART_BYTES
-from zmesh.zeromq.sockets import client_socket
 
 MAX_U64 = (1 << 64) - 1
 RUN: list[Any] = [0, 7, 66, 1, 1, 0, [b"from the hostile member"], None, None, None, None]

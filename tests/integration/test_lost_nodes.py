@@ -16,9 +16,9 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.processes import Child, child, number_payload, numbers
 from zmesh.config import Timings
+from zmesh.control.planes import OpenZmqPlanes
 from zmesh.core.membership.messages import NodeRecord
 from zmesh.security import AuditQuery
-from zmesh.zeromq.planes import OpenZmqPlanes
 
 FOR_EVER_S = 3600.0
 REQUESTS = 600  # of 10,000 bytes: more than there is credit for

@@ -543,7 +543,7 @@ async def test_a_machine_whose_clock_is_wrong_is_named_on_both_sides(
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         with monkeypatch.context() as patch:
-            patch.setattr("zmesh.zeromq.carrier.time_ns", lambda: time.time_ns() + 49 * 3600 * 10**9)
+            patch.setattr("zmesh.transport.carrier.time_ns", lambda: time.time_ns() + 49 * 3600 * 10**9)
             b = await mesh.node("b")
         await until(lambda: inspect_node(b).incidents_of("wrong_clock"), "b has compared its clock with a's first")
         c = await mesh.node("c")

@@ -10,9 +10,9 @@ import pytest
 import zmesh
 from tests.integration.meshes import LOOPBACK, PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
 from tests.tools.programs import node_port
+from zmesh.control.planes import KeystoreCredentials
 from zmesh.errors import KeystoreError
 from zmesh.testing import inspect_node
-from zmesh.zeromq.planes import KeystoreCredentials
 
 DAY_MS = 86_400_000
 

@@ -17,10 +17,10 @@ from zmq.utils.monitor import recv_monitor_message
 import zmesh
 from tests.integration.meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import Program, node_port
+from zmesh.control.introduction import enrol
 from zmesh.security import Keystore, parse_join_string
 from zmesh.security.keys import IdentityFile, curve_public_of, load
 from zmesh.testing import inspect_node
-from zmesh.zeromq.introduction import enrol
 
 DAY_S = 86_400
 

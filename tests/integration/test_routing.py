@@ -240,7 +240,7 @@ async def test_without_a_key_each_agent_has_a_session_of_its_own(home: Path) -> 
 async def test_the_nearest(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Machines are told apart by their records; here each node says that it is one of its own."""
     machines = iter("pqrs")
-    monkeypatch.setattr("zmesh.zeromq.planes.machine_id", lambda: next(machines))
+    monkeypatch.setattr("zmesh.control.planes.machine_id", lambda: next(machines))
     async with Mesh(home) as mesh:
         workers = Workers()
         a, b = await mesh.node("a", zone="north"), await mesh.node("b", zone="north")

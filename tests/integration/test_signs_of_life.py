@@ -10,9 +10,9 @@ from pathlib import Path
 import zmesh
 from tests.integration.meshes import Mesh, agents, in_loop, node_of, until
 from zmesh import NodeStatus
+from zmesh.control.members import Members
+from zmesh.control.thread import ControlLoop
 from zmesh.ports import SharedPlaneState
-from zmesh.zeromq.control import ControlLoop
-from zmesh.zeromq.members import Members
 
 SILENT_MS = 3000  # no heartbeat for three times as long as it takes to be suspected
 

@@ -27,8 +27,8 @@ from zmesh.core.membership.messages import NodeRecord
 from zmesh.messaging.groups import Groups, PublishedTopic
 from zmesh.messaging.subscriptions import topic_of
 from zmesh.ports import PeerAddress
-from zmesh.zeromq.carrier import NodeCarrier
-from zmesh.zeromq.sockets import NoMoreFiles, SubSocket
+from zmesh.transport.carrier import NodeCarrier
+from zmesh.transport.zeromq import NoMoreFiles, SubSocket
 
 
 @pytest.fixture(autouse=True)

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.control.mesh import wait_for
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
-from tests.zeromq.mesh import wait_for
+from zmesh.control import thread as control
 from zmesh.testing import inspect_node
-from zmesh.zeromq import control
 
 
 class Bench:

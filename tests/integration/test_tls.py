@@ -19,7 +19,7 @@ from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.processes import child, number_payload, numbers
 from tests.namespaces import Machine, MachineFactory
 from zmesh.forks import direct_descriptors
-from zmesh.zeromq import carrier
+from zmesh.transport import carrier
 
 MIB = 1024 * 1024
 APART = {"unix_sockets": False, "tls": True}  # as on two machines
@@ -119,9 +119,9 @@ async def test_a_node_that_moves_is_found_at_its_new_port(home: Path) -> None:
 # -- machines with a firewall between them -----------------------------------------------------------------------------
 
 NODE = f"""
-import asyncio, pathlib, sys, zmesh, zmesh.zeromq.tls
+import asyncio, pathlib, sys, zmesh, zmesh.transport.tls
 
-zmesh.zeromq.tls.HANDSHAKE_S = {PATIENCE_S}  # so that no slow machine looks as if it had waited for a closed port
+zmesh.transport.tls.HANDSHAKE_S = {PATIENCE_S}  # so that no slow machine looks as if it had waited for a closed port
 
 async def main():
     home, number, *others = sys.argv[1:]

@@ -17,6 +17,7 @@ from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, node_of,
 from tests.integration.test_groups import Ear
 from zmesh import node as node_module
 from zmesh.config import PRESETS, MembershipSettings, Preset, Timings
+from zmesh.control.thread import ControlPlane
 from zmesh.core.broadcast import PublisherEffect
 from zmesh.core.membership import view
 from zmesh.core.membership.messages import NodeRecord
@@ -27,7 +28,6 @@ from zmesh.messaging.link import LinkTable
 from zmesh.messaging.subscriptions import topic_of
 from zmesh.ports import PeerAddress
 from zmesh.testing import inspect_node
-from zmesh.zeromq.control import ControlPlane
 
 NODES = 8
 NOBODY = "127.0.0.9"  # no node listens there

@@ -32,9 +32,9 @@ from tests.tools.programs import (
     statuses,
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
+from zmesh.control.planes import ENROL_TIMEOUT_S
 from zmesh.tools.commands import parse_destination
 from zmesh.tools.node import MOST_SHOWN, Offer, echo_offer, help_lines, load_offer, parse_line
-from zmesh.zeromq.planes import ENROL_TIMEOUT_S
 
 # -- what can be typed at the prompt, and what a typing error gets -----------------------------------------------------
 

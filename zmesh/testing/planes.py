@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.config import MembershipSettings, NetworkConfig, membership_settings, parse_peer_address
-from zmesh.coordinator.notices import MemberNotices
+from zmesh.control.notices import MemberNotices
 from zmesh.core.membership.machine import Membership
 from zmesh.core.membership.messages import (
     Alive,

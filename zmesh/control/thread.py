@@ -18,6 +18,10 @@ from typing import Final, Unpack
 import zmq
 
 from zmesh.config import Timings
+from zmesh.control.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
+from zmesh.control.connections import ControlLinks, Reactor
+from zmesh.control.introduction import FindAuthority, Introductions, IntroductionServer
+from zmesh.control.members import Members
 from zmesh.core.membership.messages import NodeRecord, RecordChanges
 from zmesh.errors import check
 from zmesh.messaging import mailbox
@@ -25,11 +29,7 @@ from zmesh.model import now_ms
 from zmesh.ports import ControlNotice, ControlStatistics, IncidentLog, Loads, SharedPlaneState
 from zmesh.security import Identity, Verifier
 from zmesh.security.rulings import Rulings
-from zmesh.zeromq.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
-from zmesh.zeromq.connections import ControlLinks, Reactor
-from zmesh.zeromq.introduction import FindAuthority, Introductions, IntroductionServer
-from zmesh.zeromq.members import Members
-from zmesh.zeromq.sockets import BoundSockets
+from zmesh.transport.zeromq import BoundSockets
 
 logger = logging.getLogger("zmesh.control")
 

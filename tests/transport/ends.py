@@ -9,15 +9,15 @@ from pathlib import Path
 
 import zmq
 
-from tests.zeromq.mesh import Mesh
+from tests.control.mesh import Mesh
+from zmesh.control.admission import AllowList, ZapHandler
 from zmesh.errors import ProtocolViolation
 from zmesh.model import now_ms
 from zmesh.ports import Counters, IncidentLog, IncidentNotice, PeerAddress, SharedPlaneState, Transport
 from zmesh.security import Identity, Verifier
-from zmesh.zeromq.admission import AllowList, ZapHandler
-from zmesh.zeromq.carrier import NodeCarrier
-from zmesh.zeromq.sockets import bind_port_block
-from zmesh.zeromq.tls import tls_socket
+from zmesh.transport.carrier import NodeCarrier
+from zmesh.transport.tls import tls_socket
+from zmesh.transport.zeromq import bind_port_block
 
 Frame = tuple[str, bytes, bytes | None]
 

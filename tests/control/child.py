@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.zeromq.mesh import Node
+from tests.control.mesh import Node
 from zmesh.model import now_ms
 from zmesh.security import Keystore
 

@@ -11,7 +11,11 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from tests.zeromq.mesh import Mesh, no_more_files
+from tests.control.mesh import Mesh, no_more_files
+from zmesh.control import members
+from zmesh.control.admission import AllowList
+from zmesh.control.connections import ControlLinks, PeerRoutes, Reactor
+from zmesh.control.members import NEWCOMER_S, Outgoing
 from zmesh.core.membership.messages import (
     Alive,
     Charge,
@@ -34,10 +38,6 @@ from zmesh.model import now_ms
 from zmesh.ports import ControlAddress, IncidentLog, IncidentNotice
 from zmesh.security import Verifier
 from zmesh.wire.control import decode_membership
-from zmesh.zeromq import members
-from zmesh.zeromq.admission import AllowList
-from zmesh.zeromq.connections import ControlLinks, PeerRoutes, Reactor
-from zmesh.zeromq.members import NEWCOMER_S, Outgoing
 
 PLAIN = Contact("b", 5, ("127.0.0.1",), 7650, "")
 SEVERAL = replace(PLAIN, hosts=("127.0.0.9", "127.0.0.1"))

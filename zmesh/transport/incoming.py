@@ -18,8 +18,7 @@ import zmq
 
 from zmesh.errors import ProtocolViolation
 from zmesh.ports import FrameReceiver, SharedPlaneState
-from zmesh.zeromq.admission import OK, ZAP_ENDPOINT, ZAP_VERSION
-from zmesh.zeromq.sockets import NOBLOCK, ZAP_DOMAINS, has_input
+from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
 REVIEW_S: Final = 1.0  # a tenth of all connections is reviewed each time
 REVIEWS: Final = 10

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from zmesh.errors import ProtocolViolation
-from zmesh.zeromq.shared_memory import (
+from zmesh.transport.shared_memory import (
     LARGEST_SLOT_BYTES,
     NO_SLOT,
     SLOTS,
@@ -170,8 +170,8 @@ for module in (fcntl, os):
     for name in [name for name in dir(module) if "SEAL" in name or name.startswith(("MFD_", "memfd"))]:
         delattr(module, name)
 
-from zmesh.zeromq.shared_memory import SharedMemoryReader, SharedMemoryWriter
-from zmesh.zeromq.tls import ListenerContext
+from zmesh.transport.shared_memory import SharedMemoryReader, SharedMemoryWriter
+from zmesh.transport.tls import ListenerContext
 
 writer = SharedMemoryWriter()
 print(SharedMemoryReader(writer.descriptor).copy(writer.write((b"frame",), 5), 5), bool(ListenerContext().fingerprint))

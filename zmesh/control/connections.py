@@ -21,11 +21,11 @@ from typing import Final
 import zmq
 from msgspec import Struct, field
 
+from zmesh.control.admission import AllowList
 from zmesh.core.membership.messages import Contact, ProbeOutcome
 from zmesh.ports import ControlAddress, IncidentLog
 from zmesh.security import Identity
-from zmesh.zeromq.admission import AllowList
-from zmesh.zeromq.sockets import (
+from zmesh.transport.zeromq import (
     EVENTS,
     HANDSHAKE_MS,
     KEEPALIVE,

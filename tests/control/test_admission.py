@@ -12,7 +12,10 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from tests.zeromq.mesh import PATIENCE_S, Mesh, Node, has_judged_all, wait_for, wait_until_all_see_all
+from tests.control.mesh import PATIENCE_S, Mesh, Node, has_judged_all, wait_for, wait_until_all_see_all
+from zmesh.control import admission, members
+from zmesh.control.admission import addresses_beside
+from zmesh.control.connections import client_socket
 from zmesh.core.introduction import DIAL_TIMEOUT_S, IntroductionRequest, Rejection, Welcome
 from zmesh.core.membership.messages import Alive, Heartbeat, Proposal, ViewNotice, contact_of
 from zmesh.model import now_ms
@@ -20,9 +23,6 @@ from zmesh.security import Identity, NodeKeys, Verifier
 from zmesh.security.certificates import Certificate, StatementSigner, decode_chain, encode_chain, sign
 from zmesh.security.keys import signing_public_of, z85_decode
 from zmesh.wire.control import CONTROL_VERSION, decode_introduction, encode_introduction, encode_membership
-from zmesh.zeromq import admission, members
-from zmesh.zeromq.admission import addresses_beside
-from zmesh.zeromq.connections import client_socket
 
 NOBODYS_PORT = 1  # of a node that is said to be there, and is not
 HOUR_MS = 3_600_000

@@ -17,15 +17,15 @@ import pytest
 from msgspec.structs import replace
 
 from perf._servers import free_port
-from tests.zeromq.mesh import Mesh, Node, deaf_port, no_more_files, wait_for, wait_until_all_see_all
+from tests.control.mesh import Mesh, Node, deaf_port, no_more_files, wait_for, wait_until_all_see_all
 from zmesh.config import PORTS_PER_NODE, PRESETS
+from zmesh.control import thread as control
+from zmesh.control.connections import PeerRoutes
+from zmesh.control.members import Members
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.core.membership.own import Renumbering
 from zmesh.ports import RenumberNotice
-from zmesh.zeromq import control
-from zmesh.zeromq.connections import PeerRoutes
-from zmesh.zeromq.members import Members
 
 DAY_MS = 86_400_000
 # For tests that list all events of a node: one that stands still for a moment is not suspected.
@@ -375,7 +375,7 @@ ROOT = Path(__file__).parents[2]
 
 @contextmanager
 def child_of(home: Path, port: int) -> Iterator[subprocess.Popen[bytes]]:
-    command = [sys.executable, "-m", "tests.zeromq.child", str(home), "lab", "b", str(port)]
+    command = [sys.executable, "-m", "tests.control.child", str(home), "lab", "b", str(port)]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE) as child:
         try:
             yield child

@@ -16,12 +16,12 @@ import zmq
 from msgspec.structs import replace
 
 from zmesh.config import PRESETS, Timings
+from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
 from zmesh.model import now_ms
 from zmesh.ports import ControlNotice, IncidentNotice, PeerNotice, RenumberNotice
 from zmesh.security import Authority, Identity, Keystore, NodeKeys, Verifier
-from zmesh.zeromq.control import ControlPlane
-from zmesh.zeromq.sockets import bind_port_block
+from zmesh.transport.zeromq import bind_port_block
 
 PATIENCE_S = 60.0  # only a test that has failed waits this long
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.zeromq.mesh import Mesh, Node, has_judged_all, wait_for
+from tests.control.mesh import Mesh, Node, has_judged_all, wait_for
 from zmesh.config import PRESETS, MembershipSettings, Preset
-from zmesh.zeromq import admission
+from zmesh.control import admission
 
 ROOT = Path(__file__).parents[2]
 NEAR = 12  # and not the usual 32: so many threads of one process can keep each other from answering in time
@@ -57,7 +57,7 @@ def test_a_stopped_process_is_probed_and_accuses_nobody_of_it(tmp_path: Path) ->
         command = [
             sys.executable,
             "-m",
-            "tests.zeromq.reporting_child",
+            "tests.control.reporting_child",
             str(tmp_path),
             "lab",
             "b",

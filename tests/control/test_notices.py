@@ -11,14 +11,14 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from tests.zeromq.mesh import Mesh
-from zmesh.coordinator.notices import MemberNotices
+from tests.control.mesh import Mesh
+from zmesh.control.connections import ControlLinks, Reactor
+from zmesh.control.notices import MemberNotices
 from zmesh.core.membership.messages import Alive, MemberEventKind, NodeRecord, ViewNotice, contact_of
 from zmesh.core.membership.view import record_hash_of
 from zmesh.errors import ProtocolViolation
 from zmesh.ports import ControlAddress, IncidentLog, PeerNotice
 from zmesh.wire.control import encode_membership, encode_record
-from zmesh.zeromq.connections import ControlLinks, Reactor
 
 Kind = MemberEventKind
 RECORD = NodeRecord("b", 5, 1, b"certificate", "", ("127.0.0.1",), 7650, 7651, 7652, 7653)

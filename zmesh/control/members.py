@@ -13,7 +13,9 @@ from typing import Final, TypeVar
 import zmq
 
 from zmesh.config import PORTS_PER_NODE, Timings, membership_settings
-from zmesh.coordinator.notices import ENDS, MemberNotices
+from zmesh.control.admission import AdmittedNode, AllowList
+from zmesh.control.connections import GOODBYE_LINGER_MS, ControlLinks, PeerRoutes, PortProbes, Reactor
+from zmesh.control.notices import ENDS, MemberNotices
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.machine import Membership
 from zmesh.core.membership.messages import (
@@ -56,10 +58,8 @@ from zmesh.security import CertificateRefused, Identity, VerifiedCertificate, Ve
 from zmesh.security.certificates import StatementSigner
 from zmesh.security.policy_order import PolicyOrder
 from zmesh.security.rulings import Rulings
+from zmesh.transport.zeromq import has_input
 from zmesh.wire.control import decode_membership, encode_membership, encode_record
-from zmesh.zeromq.admission import AdmittedNode, AllowList
-from zmesh.zeromq.connections import GOODBYE_LINGER_MS, ControlLinks, PeerRoutes, PortProbes, Reactor
-from zmesh.zeromq.sockets import has_input
 
 FRAMES_PER_TURN: Final = 1000  # after so many frames, timers get their turn
 REVIEW_INTERVAL_S: Final = 1.0

@@ -43,10 +43,10 @@ from zmesh.errors import ProtocolViolation
 from zmesh.forks import direct_descriptors
 from zmesh.ports import SubscriberReceiver
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
+from zmesh.transport.incoming import IncomingConnection, IncomingConnections
+from zmesh.transport.shared_memory import NO_SLOT, SharedMemoryReader, SharedMemoryWriter
+from zmesh.transport.zeromq import CurveKeys
 from zmesh.wire.limits import MAX_PART_BYTES
-from zmesh.zeromq.incoming import IncomingConnection, IncomingConnections
-from zmesh.zeromq.shared_memory import NO_SLOT, SharedMemoryReader, SharedMemoryWriter
-from zmesh.zeromq.sockets import CurveKeys
 
 MAGIC: Final = b"zmesh unix 1\n"
 WELCOME: Final = b"welcome"

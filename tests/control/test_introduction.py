@@ -13,18 +13,18 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from tests.control.mesh import PATIENCE_S, Mesh, Node, deaf_port, wait_until_all_see_all
 from tests.integration.meshes import in_loop, until
-from tests.zeromq.mesh import PATIENCE_S, Mesh, Node, deaf_port, wait_until_all_see_all
+from zmesh.control import introduction, planes
+from zmesh.control.connections import Resolver
+from zmesh.control.introduction import enrol, renew
+from zmesh.control.planes import CertificateRenewal
 from zmesh.errors import InvitationError
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder
 from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
 from zmesh.security.keystore import StoredNode
 from zmesh.wire.control import decode_answer
-from zmesh.zeromq import introduction, planes
-from zmesh.zeromq.connections import Resolver
-from zmesh.zeromq.introduction import enrol, renew
-from zmesh.zeromq.planes import CertificateRenewal
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

@@ -25,6 +25,9 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from zmesh.config import Timings, parse_peer_address
+from zmesh.control.admission import AllowList
+from zmesh.control.connections import Reactor, Resolver, client_socket, is_literal, report_no_more_files
+from zmesh.control.members import Members
 from zmesh.core.introduction import (
     AdmissionDelay,
     CloseDial,
@@ -65,17 +68,7 @@ from zmesh.security.certificates import prove, seal_answer
 from zmesh.security.keys import key_names
 from zmesh.security.keystore import StoredNode
 from zmesh.security.rulings import Rulings
-from zmesh.wire.control import (
-    CONTROL_VERSION,
-    decode_answer,
-    decode_introduction,
-    encode_answer,
-    encode_introduction,
-)
-from zmesh.zeromq.admission import AllowList
-from zmesh.zeromq.connections import Reactor, Resolver, client_socket, is_literal, report_no_more_files
-from zmesh.zeromq.members import Members
-from zmesh.zeromq.sockets import (
+from zmesh.transport.zeromq import (
     DIALLER_EVENTS,
     MonitorEvent,
     NoMoreFiles,
@@ -85,6 +78,13 @@ from zmesh.zeromq.sockets import (
     has_input,
     monitored,
     needs_files,
+)
+from zmesh.wire.control import (
+    CONTROL_VERSION,
+    decode_answer,
+    decode_introduction,
+    encode_answer,
+    encode_introduction,
 )
 
 logger = logging.getLogger("zmesh.control")

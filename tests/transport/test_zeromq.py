@@ -16,14 +16,14 @@ import pytest
 import zmq
 
 from perf._servers import free_port
+from tests.control.mesh import Mesh, Node
 from tests.integration.processes import ROOT
 from tests.namespaces import Machine, MachineFactory
-from tests.zeromq.mesh import Mesh, Node
 from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError
 from zmesh.ports import PeerAddress, SharedPlaneState
 from zmesh.security import Identity
-from zmesh.zeromq.sockets import (
+from zmesh.transport.zeromq import (
     DealerTransport,
     SubSocket,
     bind_port_block,
@@ -74,7 +74,7 @@ def context() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
 def default_port(monkeypatch: pytest.MonkeyPatch) -> int:
     """The first of two blocks that no other process takes or gives up meanwhile."""
     port = free_port(10 + PORTS_PER_NODE)
-    monkeypatch.setattr("zmesh.zeromq.sockets.DEFAULT_PORT", port)
+    monkeypatch.setattr("zmesh.transport.zeromq.DEFAULT_PORT", port)
     return port
 
 
@@ -271,7 +271,7 @@ context.destroy(linger=0)
 CLIENT = f"""
 import sys, zmq
 from zmq.utils.monitor import recv_monitor_message
-from zmesh.zeromq.sockets import client_socket
+from zmesh.transport.zeromq import client_socket
 context = zmq.Context()
 dealer = client_socket(context, zmq.DEALER, zmq.curve_keypair(), sys.argv[1].encode(), 1000)
 monitor = dealer.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)

@@ -31,10 +31,10 @@ from zmesh.errors import ProtocolViolation
 from zmesh.forks import direct_descriptors
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
+from zmesh.transport.incoming import IncomingConnection, IncomingConnections
+from zmesh.transport.shared_memory import open_memory_file
+from zmesh.transport.zeromq import BLOCK_STEP, UNACKED_MS, CurveKeys
 from zmesh.wire.limits import MAX_PART_BYTES
-from zmesh.zeromq.incoming import IncomingConnection, IncomingConnections
-from zmesh.zeromq.shared_memory import open_memory_file
-from zmesh.zeromq.sockets import BLOCK_STEP, UNACKED_MS, CurveKeys
 
 PROTOCOL: Final = b"zmesh tls 1\n"
 WELCOME: Final = b"\x01"

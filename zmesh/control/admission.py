@@ -21,7 +21,19 @@ from zmesh.discovery.addresses import usable_addresses
 from zmesh.ports import UNKNOWN, IncidentLog
 from zmesh.security import CertificateRefused, RefusalReason, VerifiedCertificate, Verifier
 from zmesh.security.keys import z85_encode
-from zmesh.zeromq.sockets import ZAP_DOMAINS, MonitorEvent, SocketMonitor, has_input, peer_address, shut_down
+from zmesh.transport.zeromq import (
+    OK,
+    REFUSED,
+    RETRY,
+    ZAP_DOMAINS,
+    ZAP_ENDPOINT,
+    ZAP_VERSION,
+    MonitorEvent,
+    SocketMonitor,
+    has_input,
+    peer_address,
+    shut_down,
+)
 
 
 class AdmittedNode(Struct, frozen=True):
@@ -127,8 +139,6 @@ class AllowList:
 
 # -- ZAP ---------------------------------------------------------------------------------------------------------------
 
-ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
-ZAP_VERSION: Final = b"1.0"
 REQUEST_FRAMES: Final = 9  # routing id, delimiter, version, request id, domain, address, identity, mechanism, CURVE key
 KEY_BYTES: Final = 32
 
@@ -142,8 +152,6 @@ STRANGER_GRACE_S: Final = 10.0
 MAX_STRANGERS: Final = 1024
 MAX_ADDRESSES: Final = 1024
 MAX_KEYS: Final = 16_384  # the maximum number of members
-
-OK, RETRY, REFUSED = b"200", b"300", b"400"
 
 
 class _UnknownClient(Struct, frozen=True):

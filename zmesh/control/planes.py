@@ -20,6 +20,8 @@ import zmq
 from msgspec import Struct
 
 from zmesh.config import PORTS_PER_NODE, NetworkConfig, parse_listen
+from zmesh.control.introduction import RevokedKeys, enrol, renew
+from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AuthorityPart, NodeRecord
 from zmesh.core.trust import CLOCK_GRACE_MS, show_span
 from zmesh.discovery.addresses import (
@@ -56,13 +58,11 @@ from zmesh.security.certificates import decode_chain
 from zmesh.security.policy_order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.storage.messages import MessageFile, MessageStorage
+from zmesh.transport.carrier import NodeCarrier
+from zmesh.transport.tls import tls_socket
+from zmesh.transport.zeromq import BoundSockets, bind_port_block
 from zmesh.version import __version__
 from zmesh.wire.limits import MAX_PART_BYTES
-from zmesh.zeromq.carrier import NodeCarrier
-from zmesh.zeromq.control import ControlPlane
-from zmesh.zeromq.introduction import RevokedKeys, enrol, renew
-from zmesh.zeromq.sockets import BoundSockets, bind_port_block
-from zmesh.zeromq.tls import tls_socket
 
 logger = logging.getLogger("zmesh.zeromq.planes")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.zeromq.mesh import Node, has_judged_all, wait_for
+from tests.control.mesh import Node, has_judged_all, wait_for
 from zmesh.model import now_ms
 from zmesh.security import Keystore
 

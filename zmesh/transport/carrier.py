@@ -23,10 +23,10 @@ import zmq
 
 from zmesh.ports import FrameReceiver, Inbound, PeerAddress, SharedPlaneState, SubscriberReceiver, Subscription
 from zmesh.security.keys import fingerprint_of
-from zmesh.zeromq.incoming import IncomingConnections
-from zmesh.zeromq.sockets import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubOutlet
-from zmesh.zeromq.tls import TlsConnection, TlsListener
-from zmesh.zeromq.unix_sockets import UnixConnection, UnixListener, UnixSubscribers
+from zmesh.transport.incoming import IncomingConnections
+from zmesh.transport.tls import TlsConnection, TlsListener
+from zmesh.transport.unix_sockets import UnixConnection, UnixListener, UnixSubscribers
+from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubOutlet
 
 # How long a node of this machine may take to answer before frames go over ZeroMQ. Its event loop may be busy, or its
 # ZAP handler may not know this node yet.

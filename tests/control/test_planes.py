@@ -8,15 +8,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.control.mesh import Node
 from tests.integration.meshes import in_loop
 from tests.security.makers import DAY_MS, HOUR_MS, NOW, YEAR_MS, founded, identity_of, joined, verifier_of
-from tests.zeromq.mesh import Node
 from zmesh import InvitationError, NetworkConfig
+from zmesh.control import planes
+from zmesh.control.planes import WARNINGS_MS, CertificateRenewal, take_identity
 from zmesh.model import now_ms
 from zmesh.ports import IncidentNotice
 from zmesh.security import IdentityLock, Keystore
-from zmesh.zeromq import planes
-from zmesh.zeromq.planes import WARNINGS_MS, CertificateRenewal, take_identity
 
 
 @pytest.fixture

@@ -21,19 +21,19 @@ from pathlib import Path
 import pytest
 import zmq
 
+from tests.control.mesh import Mesh, no_more_files
 from tests.integration.meshes import LOOPS, PATIENCE_S, agents, in_loop, until
 from tests.integration.meshes import Mesh as Nodes
 from tests.security.diallers import CarelessDialler
-from tests.zeromq.ends import End, ends
-from tests.zeromq.mesh import Mesh, no_more_files
+from tests.transport.ends import End, ends
 from zmesh.forks import direct_descriptors
 from zmesh.open_files import raise_file_limit
 from zmesh.security import Identity
 from zmesh.security.keys import z85_decode
-from zmesh.zeromq import carrier, unix_sockets
-from zmesh.zeromq.shared_memory import SLOTS
-from zmesh.zeromq.sockets import NoMoreFiles
-from zmesh.zeromq.unix_sockets import MAGIC, WELCOME, PacketReader, abstract_name
+from zmesh.transport import carrier, unix_sockets
+from zmesh.transport.shared_memory import SLOTS
+from zmesh.transport.unix_sockets import MAGIC, WELCOME, PacketReader, abstract_name
+from zmesh.transport.zeromq import NoMoreFiles
 
 MIB = 1024 * 1024
 Frame = tuple[str, bytes, bytes | None]

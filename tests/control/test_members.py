@@ -12,17 +12,17 @@ from typing import Self
 
 import pytest
 
-from tests.zeromq.mesh import Mesh, Node, deaf_port, wait_for, wait_until_all_see_all
+from tests.control.mesh import Mesh, Node, deaf_port, wait_for, wait_until_all_see_all
 from zmesh.config import PRESETS, MembershipSettings, Preset
+from zmesh.control.connections import MAX_PROBES, PeerRoutes, PortProbes, Reactor
+from zmesh.control.members import Members
+from zmesh.control.thread import ControlLoop
 from zmesh.core.membership import view
 from zmesh.core.membership.machine import Membership
 from zmesh.core.membership.messages import AgentRecord, ProbeOutcome
 from zmesh.model import now_ms
 from zmesh.ports import ControlAddress
 from zmesh.security import Verifier
-from zmesh.zeromq.connections import MAX_PROBES, PeerRoutes, PortProbes, Reactor
-from zmesh.zeromq.control import ControlLoop
-from zmesh.zeromq.members import Members
 
 NODES = 10
 

@@ -21,19 +21,19 @@ from typing import Self
 import pytest
 
 from perf._servers import free_port
+from tests.control.mesh import deaf_port
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.diallers import CarelessDialler
-from tests.zeromq.ends import End
-from tests.zeromq.ends import ends as all_ends
-from tests.zeromq.mesh import deaf_port
+from tests.transport.ends import End
+from tests.transport.ends import ends as all_ends
 from zmesh.forks import direct_descriptors
 from zmesh.security import Identity
 from zmesh.security.proofs import PROOF_BYTES, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import fingerprint_of_certificate
+from zmesh.transport import carrier, tls
+from zmesh.transport.incoming import IncomingConnections
+from zmesh.transport.tls import CAUGHT_UP, PROTOCOL, WELCOME, ListenerContext, dialler_context
 from zmesh.wire.limits import MAX_PART_BYTES
-from zmesh.zeromq import carrier, tls
-from zmesh.zeromq.incoming import IncomingConnections
-from zmesh.zeromq.tls import CAUGHT_UP, PROTOCOL, WELCOME, ListenerContext, dialler_context
 
 MIB = 1024 * 1024
 ends = partial(all_ends, unix_sockets=False, tls=True)

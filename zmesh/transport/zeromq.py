@@ -34,6 +34,10 @@ POLLIN: Final = int(zmq.POLLIN)
 NOBLOCK: Final = int(zmq.NOBLOCK)
 SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | int(zmq.NOBLOCK)
 
+ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"  # where ZeroMQ asks whether a key may connect (ZeroMQ RFC 27)
+ZAP_VERSION: Final = b"1.0"
+OK, RETRY, REFUSED = b"200", b"300", b"400"  # the statuses of its answer
+
 UNACKED_MS: Final = 5000  # if no data is acknowledged for so long, the peer is unreachable and the connection is closed
 KEEPALIVE: Final = {  # detects a vanished peer within 90 s even if nothing is sent
     zmq.TCP_KEEPALIVE: 1,
