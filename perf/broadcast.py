@@ -59,7 +59,7 @@ class TreeNode(Process):
         self._review(now)
 
     def receive(self, now: float, sender: str, message: Any) -> None:
-        """As ``zmesh.messaging.broadcast_trees`` does it."""
+        """As ``zmesh.messaging.groups.broadcast_trees`` does it."""
         machine, overlay = self.machine, self.overlay
         if type(message) is LeaveTree:
             if overlay.left(now, sender):

@@ -33,8 +33,8 @@ from zmesh.errors import (
 from zmesh.loop import event_loop_name, run
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable import StoredDeadLetters, once
-from zmesh.messaging.groups import Retention
+from zmesh.messaging.durable.messages import StoredDeadLetters, once
+from zmesh.messaging.groups.publishing import Retention
 from zmesh.messaging.handlers import resumable
 from zmesh.messaging.requests import without_deadline
 from zmesh.messaging.routing import RouteInfo

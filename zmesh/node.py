@@ -27,7 +27,7 @@ from zmesh.loop import LoopThread
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
-from zmesh.messaging.durable import DurableMessages, report_messages_elsewhere
+from zmesh.messaging.durable.messages import DurableMessages, report_messages_elsewhere
 from zmesh.messaging.link import Link
 from zmesh.model import NodeStatus, message_sources
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search

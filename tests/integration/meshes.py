@@ -74,7 +74,7 @@ def in_loop(test: Test) -> Callable[..., None]:
 def wait_for_subscriptions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Joining, leaving and publishing wait for a peer that stands still, and not only for 2 s."""
     for name in ("GROUP_TIMEOUT_S", "SUBSCRIBE_TIMEOUT_S"):
-        monkeypatch.setattr(f"zmesh.messaging.groups.{name}", PATIENCE_S)
+        monkeypatch.setattr(f"zmesh.messaging.groups.publishing.{name}", PATIENCE_S)
 
 
 def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:

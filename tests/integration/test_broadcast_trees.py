@@ -13,8 +13,8 @@ from tests.integration.meshes import PATIENCE_S, in_loop, link_of, node_of, unti
 from tests.integration.test_groups import Ear
 from tests.integration.test_wide_meshes import WideMesh, heard_by, near_size, wide_mesh
 from zmesh.core.plumtree import BroadcastFrame, Gossip, Plumtree, TreeSettings
-from zmesh.messaging import broadcast_trees
-from zmesh.messaging.broadcast_trees import BroadcastTrees, NeighbourLink
+from zmesh.messaging.groups import broadcast_trees
+from zmesh.messaging.groups.broadcast_trees import BroadcastTrees, NeighbourLink
 from zmesh.testing import inspect_node
 from zmesh.wire.control import TREE_TOPIC, SignedFrame, encode_tree
 from zmesh.wire.data import TopicFrame, TopicRun, encode
@@ -87,7 +87,7 @@ async def test_a_mesh_that_becomes_wide_and_near_again_loses_no_broadcast_uncoun
                 await asyncio.sleep(0.01)
 
         with monkeypatch.context() as patch:  # a node that subscribes late cannot count what it has missed
-            patch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+            patch.setattr("zmesh.messaging.groups.publishing.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
             talking = asyncio.create_task(talk())
             await until(lambda: len(sent) > 20, "it talks")
         await mesh.grow(6)

@@ -23,7 +23,7 @@ import zmesh
 from tests.integration.durable_child import KILL_AT
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
 from tests.integration.test_agents import simulate
-from zmesh.messaging.durable_outbox import DurableOutbox
+from zmesh.messaging.durable.outbox import DurableOutbox
 from zmesh.registry.registry import Registry
 from zmesh.storage.messages import InboxTable, OutboxTable
 from zmesh.testing import Place, inspect_node

@@ -14,10 +14,10 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
 from tests.integration.test_durable import Child, Handler, noted
 from zmesh.core import durable
-from zmesh.messaging import durable_inbox
-from zmesh.messaging.durable import DurableMessages
-from zmesh.messaging.durable_inbox import DurableInbox, InboxUpdates
-from zmesh.messaging.durable_outbox import DurableOutbox
+from zmesh.messaging.durable import inbox as durable_inbox
+from zmesh.messaging.durable.inbox import DurableInbox, InboxUpdates
+from zmesh.messaging.durable.messages import DurableMessages
+from zmesh.messaging.durable.outbox import DurableOutbox
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.storage.journal import Journal
 from zmesh.storage.messages import MESSAGES_FILE, InboxTable

@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from tests.integration.processes import ROOT, start
-from zmesh.messaging.durable import Copy
+from zmesh.messaging.durable.messages import Copy
 from zmesh.storage.messages import InboxTable
 from zmesh.wire.data import PostNote, StreamNote
 

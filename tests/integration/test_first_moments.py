@@ -84,7 +84,7 @@ async def test_the_first_call_waits_for_the_first_news(home: Path) -> None:
 async def test_what_is_published_first_is_heard(
     home: Path, is_broadcast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.messaging.groups.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.messaging.groups.publishing.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
     async with Mesh(home) as mesh:
         old, ear = await mesh.node("old"), Ear()
         await (await old.register_agent(AGENT, handler=ear)).join_group("chat")

@@ -12,8 +12,8 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, node_of, read, until
 from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
-from zmesh.messaging.groups import PublishedTopic, Publisher
-from zmesh.messaging.subscriptions import topic_of
+from zmesh.messaging.groups.publishing import PublishedTopic, Publisher
+from zmesh.messaging.groups.subscriptions import topic_of
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, in_lo
 from tests.integration.processes import child, number_payload
 from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
-from zmesh.messaging.subscriptions import LocalMembers, topic_of
+from zmesh.messaging.groups.subscriptions import LocalMembers, topic_of
 from zmesh.testing import inspect_node
 
 KIB = 1024

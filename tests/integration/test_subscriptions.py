@@ -24,8 +24,8 @@ from tests.integration.test_groups import Ear
 from zmesh.coordinator import coordinator
 from zmesh.core.broadcast import PublisherEffect, TellSubscriber
 from zmesh.core.membership.messages import NodeRecord
-from zmesh.messaging.groups import Groups, PublishedTopic
-from zmesh.messaging.subscriptions import topic_of
+from zmesh.messaging.groups.publishing import Groups, PublishedTopic
+from zmesh.messaging.groups.subscriptions import topic_of
 from zmesh.ports import PeerAddress
 from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.zeromq import NoMoreFiles, SubSocket
@@ -190,7 +190,7 @@ async def test_leaving_waits_only_so_long_for_one_that_is_silent(home: Path, mon
         a, b = await mesh.pair()
         member = await a.register_agent(1)
         await member.join_group("lab")
-        monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("zmesh.messaging.groups.publishing.GROUP_TIMEOUT_S", 0.05)
         link = link_of(a, "b")
         monkeypatch.setattr(type(link), "acknowledged", lambda self, number: asyncio.Event().wait())
         await member.leave_group("lab")

@@ -223,7 +223,7 @@ async def test_of_what_was_published_it_is_told_to_whom_it_has_come(
     home: Path, group: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("GROUP_TIMEOUT_S", "SUBSCRIBE_TIMEOUT_S"):
-        monkeypatch.setattr(f"zmesh.messaging.groups.{name}", PATIENCE_S)
+        monkeypatch.setattr(f"zmesh.messaging.groups.publishing.{name}", PATIENCE_S)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, nine = await agents(a, b)

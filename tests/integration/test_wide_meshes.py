@@ -21,11 +21,12 @@ from zmesh.control.thread import ControlPlane
 from zmesh.core.broadcast import PublisherEffect
 from zmesh.core.membership import view
 from zmesh.core.membership.messages import NodeRecord
-from zmesh.messaging import groups, subscriptions
-from zmesh.messaging.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups import Groups, PublishedTopic, Publisher
+from zmesh.messaging.groups import publishing as groups
+from zmesh.messaging.groups import subscriptions
+from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.publishing import Groups, PublishedTopic, Publisher
+from zmesh.messaging.groups.subscriptions import topic_of
 from zmesh.messaging.link import LinkTable
-from zmesh.messaging.subscriptions import topic_of
 from zmesh.ports import PeerAddress
 from zmesh.testing import inspect_node
 

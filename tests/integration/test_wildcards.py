@@ -14,8 +14,8 @@ from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, link_of, until, 
 from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
 from zmesh.core.broadcast import TopicPublisher
-from zmesh.messaging.groups import MAX_PATTERNS_PER_NODE, PatternSubscribers, Publisher
-from zmesh.messaging.subscriptions import LocalMembers, Subscriptions, topic_of
+from zmesh.messaging.groups.publishing import MAX_PATTERNS_PER_NODE, PatternSubscribers, Publisher
+from zmesh.messaging.groups.subscriptions import LocalMembers, Subscriptions, topic_of
 from zmesh.wire.data import TopicNote, TopicNoteKind
 
 
@@ -226,13 +226,13 @@ async def test_what_has_no_name_reaches_nobody(home: Path, missing: object) -> N
 
 @in_loop
 async def test_there_are_limits_to_names_and_to_patterns(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.groups.MAX_GROUPS", 3)
+    monkeypatch.setattr("zmesh.messaging.groups.publishing.MAX_GROUPS", 3)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         agent = await a.register_agent(1)
         await member(b, 2, "1", "2", "3")
         await publish(agent, "1", "2", "3", "1")
-        monkeypatch.setattr("zmesh.messaging.groups.GROUP_TIMEOUT_S", 0.5)
+        monkeypatch.setattr("zmesh.messaging.groups.publishing.GROUP_TIMEOUT_S", 0.5)
         with pytest.raises(zmesh.UsageError, match="publishes to at most 3 groups"):
             await agent.publish("4", b"")
         publisher = groups_at(a).publisher
@@ -249,12 +249,12 @@ async def test_names_that_are_used_once_are_forgotten(
 ) -> None:
     """A program may name a group after each job. Whoever hears them by a pattern misses nothing, old names included."""
     if crowded != "the subscriber":
-        monkeypatch.setattr("zmesh.messaging.groups.MAX_GROUPS", 30)
-        monkeypatch.setattr("zmesh.messaging.groups.SPARE_TOPICS", 10)
-        monkeypatch.setattr("zmesh.messaging.groups.ROOM_INTERVAL_S", 0.002)
+        monkeypatch.setattr("zmesh.messaging.groups.publishing.MAX_GROUPS", 30)
+        monkeypatch.setattr("zmesh.messaging.groups.publishing.SPARE_TOPICS", 10)
+        monkeypatch.setattr("zmesh.messaging.groups.publishing.ROOM_INTERVAL_S", 0.002)
     if crowded != "the publisher":
-        monkeypatch.setattr("zmesh.messaging.subscriptions.CROWDED_FEEDS", 10)
-        monkeypatch.setattr("zmesh.messaging.subscriptions.IDLE_FEED_S", 0.3)
+        monkeypatch.setattr("zmesh.messaging.groups.subscriptions.CROWDED_FEEDS", 10)
+        monkeypatch.setattr("zmesh.messaging.groups.subscriptions.IDLE_FEED_S", 0.3)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         agent = await a.register_agent(1)
@@ -283,7 +283,7 @@ async def test_names_that_are_used_once_are_forgotten(
 
 async def refused_of_ten_groups(home: Path, monkeypatch: pytest.MonkeyPatch) -> int:
     """How many a publisher with room for five refuses that are joined and left one after the other."""
-    monkeypatch.setattr("zmesh.messaging.groups.MAX_TOPICS_FOR_PEERS", 5)
+    monkeypatch.setattr("zmesh.messaging.groups.publishing.MAX_TOPICS_FOR_PEERS", 5)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         agent, publisher = await b.register_agent(1), await a.register_agent(2)

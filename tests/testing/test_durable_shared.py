@@ -10,7 +10,7 @@ import pytest
 
 import zmesh
 from zmesh.core.durable import DurableReceiver
-from zmesh.messaging.recipients import Recipients
+from zmesh.messaging.durable.recipients import Recipients
 from zmesh.storage.messages import MemberTable
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
 

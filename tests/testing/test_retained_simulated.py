@@ -10,7 +10,7 @@ from itertools import count, pairwise
 import pytest
 
 from zmesh import AgentMessage, MissedMessages, Retention
-from zmesh.messaging.subscriptions import Recall
+from zmesh.messaging.groups.subscriptions import Recall
 from zmesh.testing import Draw, Place, Simulation, direct
 
 NAMES = ("rooms.hall", "rooms.roof")

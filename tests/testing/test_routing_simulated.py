@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from zmesh import AgentMessage, AgentNetwork, Capability, Choice, MessageFailed, NetworkError, PeerLost
-from zmesh.messaging.queues import QueuedMessage, Queues
+from zmesh.messaging.groups.queues import QueuedMessage, Queues
 from zmesh.messaging.routing import CapabilityRequester
 from zmesh.testing import Draw, Place, Simulation, direct
 from zmesh.testing.scenario import draw_faults

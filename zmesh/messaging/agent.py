@@ -42,13 +42,13 @@ from zmesh.messaging.arguments import (
 )
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable import DurableMessages
-from zmesh.messaging.groups import Groups
+from zmesh.messaging.durable.messages import DurableMessages
+from zmesh.messaging.durable.recipients import Recipients
+from zmesh.messaging.groups.publishing import Groups
+from zmesh.messaging.groups.queues import Queues
 from zmesh.messaging.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
-from zmesh.messaging.queues import Queues
-from zmesh.messaging.recipients import Recipients
 from zmesh.messaging.requests import DEADLINE, FollowedRequest, OnProgress, Requests, ttl_of
 from zmesh.messaging.routing import (
     COUNTED,

@@ -13,7 +13,7 @@ from zmesh.core.life import LossCause
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.arguments import is_text
 from zmesh.messaging.data_plane import DataPlane
-from zmesh.messaging.durable import report_from_journal
+from zmesh.messaging.durable.messages import report_from_journal
 from zmesh.messaging.message_reports import UNKNOWN, is_durable_id, parse_message_id
 from zmesh.messaging.outbox import Outbox
 from zmesh.model import MessageState, NodeStatus

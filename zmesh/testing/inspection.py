@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from zmesh.messaging.groups import Groups
+from zmesh.messaging.groups.publishing import Groups
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.network import AgentNetwork

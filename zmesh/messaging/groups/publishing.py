@@ -52,16 +52,11 @@ from zmesh.messaging.arguments import (
     checked_payload,
     checked_queue,
 )
-from zmesh.messaging.broadcast_trees import BroadcastTrees
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import Mailboxes, NoCredit
-from zmesh.messaging.message_reports import UNKNOWN, MessageIdParts, report_with
-from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
-from zmesh.messaging.queues import QueuedDelivery, Queues
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.subscriptions import (
+from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.queues import QueuedDelivery, Queues
+from zmesh.messaging.groups.subscriptions import (
     BROADCAST_TOPIC,
     GROUP,
     PATTERN,
@@ -74,6 +69,11 @@ from zmesh.messaging.subscriptions import (
     retained_batch,
     topic_of,
 )
+from zmesh.messaging.link import LinkTable
+from zmesh.messaging.mailbox import Mailboxes, NoCredit
+from zmesh.messaging.message_reports import UNKNOWN, MessageIdParts, report_with
+from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.ports import Outlet, PeerAddress, Seal
 from zmesh.registry.registry import StartupPeers

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh.core.durable import RUN_BYTES
-from zmesh.messaging.durable import PendingPost, PendingPosts
-from zmesh.messaging.durable_inbox import runs_of
+from zmesh.messaging.durable.inbox import runs_of
+from zmesh.messaging.durable.messages import PendingPost, PendingPosts
 from zmesh.wire.data import Post, PostedMessage
 
 ONE, OTHER = b"one journal's id", b"the other one's."

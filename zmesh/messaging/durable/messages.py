@@ -20,8 +20,8 @@ from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, Us
 from zmesh.messaging.arguments import check_agent_id, check_destination, check_terms, checked_letters
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable_inbox import DurableInbox, PostNotes, size_of
-from zmesh.messaging.durable_outbox import DurableOutbox, MeshView, resent_run, text_of
+from zmesh.messaging.durable.inbox import DurableInbox, PostNotes, size_of
+from zmesh.messaging.durable.outbox import DurableOutbox, MeshView, resent_run, text_of
 from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.message_reports import is_durable_id, report_with
 from zmesh.messaging.outbox import Outbox

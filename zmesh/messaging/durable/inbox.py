@@ -31,7 +31,7 @@ from zmesh.core.durable import (
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, PeerLost, ProtocolViolation, Refused
 from zmesh.loop import called_back
-from zmesh.messaging.durable_outbox import CACHED_BYTES, RETRY_S, MeshView, on_clock, read_payloads
+from zmesh.messaging.durable.outbox import CACHED_BYTES, RETRY_S, MeshView, on_clock, read_payloads
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route

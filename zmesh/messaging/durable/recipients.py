@@ -22,9 +22,9 @@ from zmesh.errors import NetworkError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.arguments import checked_payload
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable import Copy, DurableMessages
-from zmesh.messaging.durable_outbox import AnyOf, GroupQueue, text_of
-from zmesh.messaging.groups import GROUP_TIMEOUT_S, Groups, check_sealable
+from zmesh.messaging.durable.messages import Copy, DurableMessages
+from zmesh.messaging.durable.outbox import AnyOf, GroupQueue, text_of
+from zmesh.messaging.groups.publishing import GROUP_TIMEOUT_S, Groups, check_sealable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import Router
 from zmesh.model import MessageState

@@ -1,0 +1,1 @@
+"""Durable messages: they survive the restart of either node."""

@@ -1,0 +1,1 @@
+"""One message for many agents: groups, their queues, and broadcasts."""
