@@ -43,6 +43,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
     "registry": frozenset({"*", "msgspec"}),
     "coordinator": frozenset({"*", "msgspec"}),
+    "monitoring": frozenset({"*", "msgspec"}),
     "state/strong": frozenset({"*", "msgspec"}),
     "state/etcd.py": frozenset({"*"}),
     "etcd.py": frozenset({"*", "aiohttp", "msgspec"}),

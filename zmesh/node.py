@@ -12,9 +12,6 @@ from typing import Any, Final, Unpack
 import msgspec
 
 from zmesh.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_address, parse_peer_address
-from zmesh.coordinator.activity import MeshActivity
-from zmesh.coordinator.audit_search import AuditSearch
-from zmesh.coordinator.auditor import Auditor
 from zmesh.coordinator.coordination import Coordination
 from zmesh.coordinator.coordinator import Coordinator, Maintenance, PeerCache, flushed, take_later_number
 from zmesh.coordinator.mesh_policy import MeshPolicy
@@ -30,6 +27,9 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.durable.messages import DurableMessages, report_messages_elsewhere
 from zmesh.messaging.link import Link
 from zmesh.model import NodeStatus, message_sources
+from zmesh.monitoring.activity import MeshActivity
+from zmesh.monitoring.audit_search import AuditSearch
+from zmesh.monitoring.auditor import Auditor
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
 from zmesh.ports import IncidentLog, IncidentNotice, Statistics, endpoint_of
 from zmesh.registry.registry import Registry, StartupPeers

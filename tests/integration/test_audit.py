@@ -14,7 +14,7 @@ from tests.integration.processes import child
 from tests.integration.test_revoked import machines
 from tests.security.makers import small_disk
 from tests.tools.programs import run
-from zmesh.coordinator import auditor
+from zmesh.monitoring import auditor
 from zmesh.security import AuditEntry, AuditEvent, AuditFiles
 from zmesh.testing import inspect_node
 

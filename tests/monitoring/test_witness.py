@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zmesh.coordinator.witness import ANSWER_BYTES, MAX_SIGNED, SignedLogs
+from zmesh.monitoring.witness import ANSWER_BYTES, MAX_SIGNED, SignedLogs
 from zmesh.security.audit import LogEnd
 from zmesh.security.audit_check import Checkpoint
 

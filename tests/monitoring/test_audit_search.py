@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.integration.meshes import in_loop, node_of
 from tests.integration.test_revoked import machines
-from zmesh.coordinator.audit_search import MAX_FOUND, MORE
+from zmesh.monitoring.audit_search import MAX_FOUND, MORE
 from zmesh.security import AuditEntry, AuditEvent, AuditFiles, AuditFindings, AuditQuery
 from zmesh.wire.data import AskAudit
 

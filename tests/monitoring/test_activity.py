@@ -8,9 +8,9 @@ import pytest
 
 import zmesh
 from tests.integration.meshes import Mesh, agents, in_loop, link_of, node_of, until
-from zmesh.coordinator.activity import read_report
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.outbox import Outbox
+from zmesh.monitoring.activity import read_report
 from zmesh.wire.data import ActivityReport, AskActivity
 
 

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from zmesh.coordinator.witness import Witness
 from zmesh.core.membership.messages import MemberEventKind, NodeRecord
 from zmesh.core.rulings import Ruling, Standing
 from zmesh.errors import KeystoreError
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
+from zmesh.monitoring.witness import Witness
 from zmesh.planes import NodeCredentials
 from zmesh.ports import ControlNotice, ExpelledNotice, IncidentNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
