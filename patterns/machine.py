@@ -43,7 +43,7 @@ from zmesh.errors import (
     UsageError,
     check,
 )
-from zmesh.open_files import raise_file_limit
+from zmesh.process.open_files import raise_file_limit
 
 logger = logging.getLogger("zmesh.patterns")
 

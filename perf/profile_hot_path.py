@@ -24,7 +24,6 @@ from _harness import Job, at_least, loop_names, play_role, run_on_loop, run_scri
 from throughput import ONE_WAY, run_one_way
 
 from zmesh.core.delivery import ReceiveSession, SendSession
-from zmesh.loop import LoopThread
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.handlers import EagerStarter
 from zmesh.messaging.losses import Losses
@@ -33,6 +32,7 @@ from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
 from zmesh.messaging.tracing import Tracing
 from zmesh.model import AgentMessage, Overflow, now_ms
 from zmesh.ports import Counters
+from zmesh.process.loop import LoopThread
 from zmesh.wire.data import Frame, Kind, NodeNote, Run, decode_frame, encode
 from zmesh.wire.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
 

@@ -36,6 +36,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     | {"base64", "contextvars", "msgspec", "os", "time"},  # now_ms and message ids are the user's convenience
     "core": PURE | {"msgspec"},  # for its structures alone: see below
     "wire": PURE | {"msgspec", "msgpack"},
+    "process": frozenset({"*", "uvloop"}),
     "config.py": frozenset({"*", "msgspec"}),
     "security": frozenset({"*", "cryptography", "msgspec", "nacl", "spake2"}),
     "discovery": frozenset({"*", "aiohttp", "dns", "ifaddr", "msgspec", "zeroconf"}),

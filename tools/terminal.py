@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from types import FrameType
 from typing import Any, TextIO, TypeVar
 
-from zmesh.forks import handled_signals
+from zmesh.process.forks import handled_signals
 from zmesh.tools.console import Console, ExitCode
 
 # -- the typed line ----------------------------------------------------------------------------------------------------

@@ -30,7 +30,6 @@ from zmesh.errors import (
     UnknownAgent,
     UsageError,
 )
-from zmesh.loop import event_loop_name, run
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.messages import StoredDeadLetters, once
@@ -60,6 +59,7 @@ from zmesh.model import (
 from zmesh.network import AgentNetwork
 from zmesh.node import AuthorityMember, Incident, NetworkInfo
 from zmesh.ports import Durations, NodeActivity, Statistics
+from zmesh.process.loop import event_loop_name, run
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, RegistryEvent, RegistryEventKind, RegistryView
 from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state

@@ -28,7 +28,7 @@ from zmesh.errors import (
     Refused,
     UsageError,
 )
-from zmesh.loop import LoopThread, outcome
+from zmesh.process.loop import LoopThread, outcome
 
 # -- requests to the members of the cluster ----------------------------------------------------------------------------
 

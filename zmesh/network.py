@@ -16,7 +16,6 @@ from zmesh.coordinator.coordinator import Unfinished
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
 from zmesh.errors import ConfigurationError, InvitationError, NotJoined, UsageError
-from zmesh.loop import finished
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.delivery_status import Receipt
@@ -29,6 +28,7 @@ from zmesh.model import AgentMessage, Capability, DistributedState, Overflow
 from zmesh.node import AuthorityMember, Incident, NetworkInfo, Node, incident_of
 from zmesh.planes import Planes
 from zmesh.ports import IncidentNotice, NodeActivity, Statistics
+from zmesh.process.loop import finished
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import EventStream, Registry
 from zmesh.security import Act, PolicyAnswer, PolicySentence, PolicyStatus

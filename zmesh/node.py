@@ -20,7 +20,6 @@ from zmesh.coordinator.partitions import Partitions
 from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
-from zmesh.loop import LoopThread
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
@@ -32,11 +31,12 @@ from zmesh.monitoring.audit_search import AuditSearch
 from zmesh.monitoring.auditor import Auditor
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
 from zmesh.ports import IncidentLog, IncidentNotice, Statistics, endpoint_of
+from zmesh.process.loop import LoopThread
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security import Identity, PolicyStatus, Verifier
 from zmesh.security.access import AccessControl, certified_roles
 from zmesh.security.administration import Administration, Outcome, holders
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Sealer
 from zmesh.state.state import StateHost

@@ -18,7 +18,7 @@ from zmesh.ports import Carrier, ControlNotice, ControlStatistics, IncidentNotic
 from zmesh.security import Authority, Identity, RunningNode, StateFiles
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.state.strong.disk import MemberFileStorage, MemberStorage
 from zmesh.state.weak_store import ShardsStorage, StoredShards

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 from zmesh.core.membership.messages import MemberEvent
 from zmesh.errors import ProtocolViolation
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
 
 
 class Counters(msgspec.Struct):

@@ -18,7 +18,7 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.processes import child, number_payload, numbers
 from tests.namespaces import Machine, MachineFactory
-from zmesh.forks import direct_descriptors
+from zmesh.process.forks import direct_descriptors
 from zmesh.transport import carrier
 
 MIB = 1024 * 1024

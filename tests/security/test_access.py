@@ -10,8 +10,8 @@ from zmesh.core.membership.messages import AgentRecord
 from zmesh.errors import Refused
 from zmesh.security import access as access_module
 from zmesh.security.access import AccessControl, Refusal
-from zmesh.security.policy import Act
-from zmesh.security.policy_file import read_policy
+from zmesh.security.policy.file import read_policy
+from zmesh.security.policy.rules import Act
 
 POLICY = read_policy(
     b"""

@@ -21,8 +21,8 @@ from zmesh.core.strong import (
     Txn,
 )
 from zmesh.security.access import AccessControl
-from zmesh.security.policy import Act
-from zmesh.security.policy_file import read_policy
+from zmesh.security.policy.file import read_policy
+from zmesh.security.policy.rules import Act
 from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of
 from zmesh.state.strong.store import enter
 from zmesh.wire.strong import GroupAction, ManageGroup, SubmitCommands, WatchKeys, encode_command

@@ -10,7 +10,7 @@ from zmesh.core.anti_entropy import Digest, KeyListing, Message, Observe, Push, 
 from zmesh.core.crdt import Context, Dot, Item, ItemKind, KeyDelta, Shard
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.security.access import AccessControl
-from zmesh.security.policy_file import read_policy
+from zmesh.security.policy.file import read_policy
 from zmesh.state.weak_guard import HAND_OVER_S, WeakGuard
 
 POLICY = read_policy(

@@ -15,7 +15,7 @@ import pytest
 from tests.integration.meshes import node_of
 from zmesh import AgentMessage, AgentNetwork, Capability, MessageType, NetworkError, NodeStatus, Refused
 from zmesh.security import AuditQuery
-from zmesh.security.policy import EVERYONE, Act
+from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.testing import Draw, Place, Simulation, direct
 
 NAMES = ("hub", "ada", "bob", "rogue")

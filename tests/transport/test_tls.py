@@ -26,7 +26,7 @@ from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.diallers import CarelessDialler
 from tests.transport.ends import End
 from tests.transport.ends import ends as all_ends
-from zmesh.forks import direct_descriptors
+from zmesh.process.forks import direct_descriptors
 from zmesh.security import Identity
 from zmesh.security.proofs import PROOF_BYTES, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import fingerprint_of_certificate

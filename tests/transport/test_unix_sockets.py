@@ -26,8 +26,8 @@ from tests.integration.meshes import LOOPS, PATIENCE_S, agents, in_loop, until
 from tests.integration.meshes import Mesh as Nodes
 from tests.security.diallers import CarelessDialler
 from tests.transport.ends import End, ends
-from zmesh.forks import direct_descriptors
-from zmesh.open_files import raise_file_limit
+from zmesh.process.forks import direct_descriptors
+from zmesh.process.open_files import raise_file_limit
 from zmesh.security import Identity
 from zmesh.security.keys import z85_decode
 from zmesh.transport import carrier, unix_sockets

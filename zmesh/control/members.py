@@ -56,7 +56,7 @@ from zmesh.ports import (
 )
 from zmesh.security import CertificateRefused, Identity, VerifiedCertificate, Verifier
 from zmesh.security.certificates import StatementSigner
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.transport.zeromq import has_input
 from zmesh.wire.control import decode_membership, encode_membership, encode_record

@@ -31,12 +31,12 @@ from zmesh.discovery.addresses import (
 )
 from zmesh.discovery.search import Discovery
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
-from zmesh.forks import listening_ports, peer_endpoints
-from zmesh.loop import outcome
 from zmesh.model import now_ms
-from zmesh.open_files import raise_file_limit
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
 from zmesh.ports import ControlNotice, IncidentLog, IncidentNotice, SharedPlaneState
+from zmesh.process.forks import listening_ports, peer_endpoints
+from zmesh.process.loop import outcome
+from zmesh.process.open_files import raise_file_limit
 from zmesh.security import (
     RENEW_AHEAD_MS,
     Authority,
@@ -55,7 +55,7 @@ from zmesh.security import (
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.certificates import decode_chain
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.storage.messages import MessageFile, MessageStorage
 from zmesh.transport.carrier import NodeCarrier

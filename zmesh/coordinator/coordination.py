@@ -26,14 +26,14 @@ from zmesh.coordinator.singletons import (
     with_term,
 )
 from zmesh.errors import NotJoined, UsageError
-from zmesh.loop import LoopThread
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.model import MeshStatus, check_timeout
+from zmesh.process.loop import LoopThread
 from zmesh.registry.registry import Registry, RegistryEventKind
 from zmesh.security.access import KEYED
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 from zmesh.state.strong.guard import LOCKS, WORK
 from zmesh.state.strong.store import TTL_S, Election, Lock, StrongStore, checked_lock_name, checked_lock_ttl, turn_of
 

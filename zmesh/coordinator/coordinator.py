@@ -32,7 +32,6 @@ from zmesh.errors import (
     RequestTimeout,
     UsageError,
 )
-from zmesh.loop import finished
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
@@ -51,10 +50,11 @@ from zmesh.ports import (
     RenumberNotice,
     endpoint_of,
 )
+from zmesh.process.loop import finished
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal
-from zmesh.security.policy import ANYTHING, Act
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
+from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.wire.data import MAX_DETAIL_CHARS, AskDrain, DrainReport
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")

@@ -25,10 +25,10 @@ import msgspec
 from zmesh.coordinator.singletons import LOOK_S, REFUSED_RETRY_S, RETRY_S, TRUST_S, LeasedWork, OfferRetry
 from zmesh.core.strong import GRACE, Compare, CompareTarget, Delete, KeyValue, LeaseGone, Operation, Put, Relation, Txn
 from zmesh.errors import MinorityPartition, NetworkError, PeerLost, Refused, RequestTimeout, UnknownAgent, UsageError
-from zmesh.loop import finished
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.arguments import check_seconds
 from zmesh.model import AgentMessage
+from zmesh.process.loop import finished
 from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import (
     ANSWER_S,

@@ -20,10 +20,10 @@ from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.registry.registry import Registry
 from zmesh.security.access import NodePolicy, PolicyStatus, Refusal, explain_refusal, machine_of
-from zmesh.security.policy import Act
-from zmesh.security.policy_file import PolicyError, read_policy
-from zmesh.security.policy_order import PolicyOrder
-from zmesh.security.policy_sentences import PolicyAnswer, PolicySentence, ask_policy, parse_sentence
+from zmesh.security.policy.file import PolicyError, read_policy
+from zmesh.security.policy.order import PolicyOrder
+from zmesh.security.policy.rules import Act
+from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, parse_sentence
 from zmesh.wire.data import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
 
 logger = logging.getLogger("zmesh.policy")

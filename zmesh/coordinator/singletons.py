@@ -26,7 +26,7 @@ import msgspec
 
 from zmesh.core.strong import GRACE, Delete, KeyValue, Put
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
-from zmesh.loop import finished
+from zmesh.process.loop import finished
 from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import (
     ANSWER_S,

@@ -22,8 +22,6 @@ from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.core.streams import StreamSink
 from zmesh.errors import AgentExists, MessageFailed, NetworkError, NotJoined, PeerLost, UnknownAgent, UsageError
-from zmesh.forks import senders
-from zmesh.loop import LoopThread
 from zmesh.messaging.arguments import (
     check_agent,
     check_agent_id,
@@ -65,6 +63,8 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.streams import Append, RequestOpener, RequestOptions, RouteTo, Stream, check_options
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
 from zmesh.ports import Seal
+from zmesh.process.forks import senders
+from zmesh.process.loop import LoopThread
 from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.registry import MET_NOBODY, Registry, StartupPeers
 from zmesh.security.sealing import purpose_of_message

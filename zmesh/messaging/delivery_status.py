@@ -19,13 +19,13 @@ import msgspec
 
 from zmesh.core.life import LossCause
 from zmesh.errors import MessageFailed, MessageRefused, NetworkError, RequestTimeout, UsageError
-from zmesh.loop import LoopThread
 from zmesh.messaging.gate import MessageGate
 from zmesh.messaging.losses import HANDLED, Tell
 from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessageState, is_number
+from zmesh.process.loop import LoopThread
 from zmesh.wire.data import AskOutcome, OutcomeNote, RefusalNote
 
 T = TypeVar("T")

@@ -24,8 +24,8 @@ from zmesh.core.broadcast import Record
 from zmesh.core.life import FullMailbox, LossCause, PriorityQueue, TicketQueue
 from zmesh.core.streams import StreamSource
 from zmesh.errors import MessageTooLarge, NetworkError
-from zmesh.loop import LoopThread
 from zmesh.model import AgentMessage, MessagePriority, MessageType
+from zmesh.process.loop import LoopThread
 from zmesh.wire.data import (
     Kind,
     NodeNote,

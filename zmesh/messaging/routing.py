@@ -40,7 +40,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, Capability, Choice, MessagePriority, MessageType
 from zmesh.ports import Counters, Loads
 from zmesh.registry.registry import Registry
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 from zmesh.wire.data import Kind
 from zmesh.wire.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 

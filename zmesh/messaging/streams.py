@@ -14,12 +14,12 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypedDict
 
 from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent, UsageError
-from zmesh.loop import LoopThread
 from zmesh.messaging.handlers import NOT_RESUMABLE
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.requests import DEADLINE, TOO_LATE, FollowedRequest, OnProgress, Requests, no_answer, ttl_of
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType
+from zmesh.process.loop import LoopThread
 from zmesh.wire.data import Kind, encode_credit, encode_watch
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from zmesh.model import NodeStatus
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal, machine_of
 from zmesh.security.audit import AuditEntry, AuditFiles, AuditFindings, AuditQuery, decode_entry, encode_json
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 from zmesh.wire.data import MAX_DETAIL_CHARS, AskAudit, AuditReport
 from zmesh.wire.limits import INLINE_BYTES
 

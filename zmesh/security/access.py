@@ -16,8 +16,8 @@ from zmesh.core.membership.messages import AgentRecord
 from zmesh.core.trust import CertificateRefused
 from zmesh.errors import Refused
 from zmesh.security.certificates import Verifier, decode_chain
-from zmesh.security.policy import ANYTHING, EVERYONE, Act, Actor, Policy
-from zmesh.security.policy_sentences import KEYS
+from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy
+from zmesh.security.policy.sentences import KEYS
 from zmesh.security.sealing import is_sealed
 
 MAX_ADMITTED: Final = 65_536  # pairs of agents, some 10 MB

@@ -24,9 +24,9 @@ from zmesh.security.certificates import (
     show_time,
 )
 from zmesh.security.keys import parse_fingerprint, show_fingerprint
-from zmesh.security.policy import Policy
-from zmesh.security.policy_file import PolicyError, PolicyProblem, read_policy
-from zmesh.security.policy_order import PolicyOrder, sign_policy
+from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
+from zmesh.security.policy.order import PolicyOrder, sign_policy
+from zmesh.security.policy.rules import Policy
 from zmesh.security.rulings import Rulings, encode_ruling, signed_part
 
 MAX_NAMED: Final = 10  # in one error's text

@@ -32,9 +32,9 @@ from zmesh.security.certificates import (
 from zmesh.security.keys import NodeKeys, fingerprint_of
 from zmesh.security.keystore import RENEW_AHEAD_MS, IdentityLock, Keystore, RunningNode, StateFiles, default_node_name
 from zmesh.security.pairing import parse_code
-from zmesh.security.policy import Act, Grant, Party, Policy
-from zmesh.security.policy_file import PolicyError, PolicyProblem, read_policy
-from zmesh.security.policy_sentences import PolicyAnswer, PolicySentence, ask_policy, is_named, parse_sentence
+from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
+from zmesh.security.policy.rules import Act, Grant, Party, Policy
+from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, is_named, parse_sentence
 from zmesh.security.sealing import Unsealed
 from zmesh.security.tokens import Token, Tokens
 

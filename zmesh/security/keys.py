@@ -30,7 +30,7 @@ from nacl.signing import SigningKey
 from zmesh.core.rulings import FINGERPRINT_BYTES, KeyNames
 from zmesh.core.trust import KEY_BYTES
 from zmesh.errors import KeystoreError
-from zmesh.forks import locked_descriptors
+from zmesh.process.forks import locked_descriptors
 
 
 class HoldsSecrets:

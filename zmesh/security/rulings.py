@@ -30,7 +30,7 @@ from zmesh.core.trust import AUTHORITY_ROLE, CertificateRefused
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.certificates import LOCK_TIMEOUT_S, decode_chain, encode_chain, is_genuine, prove
 from zmesh.security.keys import FileLock, StoredRecord, explained, is_there, load, save
-from zmesh.security.policy_order import POLICY_HEADER, SignedPolicy, read_signed_policy
+from zmesh.security.policy.order import POLICY_HEADER, SignedPolicy, read_signed_policy
 
 # part of what is signed, so that a signature for another purpose is not valid here
 CONTEXT: Final = b"zmesh ruling 1\0"

@@ -19,8 +19,8 @@ import msgspec
 from zmesh.errors import UsageError
 from zmesh.security.certificates import check_roles
 from zmesh.security.keys import FileLock, HoldsSecrets, StoredRecord, explained, load, save
-from zmesh.security.policy import EVERYONE, Grant, Policy
-from zmesh.security.policy_sentences import SENTENCE_FORM, parse_sentence
+from zmesh.security.policy.rules import EVERYONE, Grant, Policy
+from zmesh.security.policy.sentences import SENTENCE_FORM, parse_sentence
 
 PREFIX: Final = "zmt_"  # lets tools that search texts for secrets find tokens
 SECRET_BYTES: Final = 24

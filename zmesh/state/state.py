@@ -28,7 +28,7 @@ from zmesh.model import (
 )
 from zmesh.planes import NodeCredentials
 from zmesh.registry.registry import Registry, StartupPeers
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 from zmesh.security.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.state.channel import Channel, Service
 from zmesh.state.levels import (

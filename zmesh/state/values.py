@@ -24,7 +24,7 @@ from zmesh.core import crdt
 from zmesh.core.crdt import MAX_SUM, Dot, Item, ItemKind, Items, PartChanges, Shard
 from zmesh.errors import ConcurrentWrites, ConfigurationError, MessageTooLarge, UsageError
 from zmesh.model import ConsistencyLevel, DistributedState
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 from zmesh.state.weak_store import WeakStore
 
 if TYPE_CHECKING:

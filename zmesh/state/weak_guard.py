@@ -27,7 +27,7 @@ from zmesh.core.anti_entropy import (
 )
 from zmesh.core.crdt import Context, Delta, Dot, Item, KeyDelta
 from zmesh.security.access import AccessControl, machine_of
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 
 # how long nodes that held copies before a policy may hand them over to those that may hold them now
 HAND_OVER_S: Final = 30.0

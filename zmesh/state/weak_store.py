@@ -54,11 +54,11 @@ from zmesh.core.placement import (
 )
 from zmesh.core.strong import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, UsageError
-from zmesh.loop import LoopThread, outcome
 from zmesh.model import NodeStatus
+from zmesh.process.loop import LoopThread, outcome
 from zmesh.registry.registry import Registry
 from zmesh.security.access import AccessControl
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Channel, Service
 from zmesh.state.strong.store import Lock, StrongStore
 from zmesh.state.weak_guard import WeakGuard

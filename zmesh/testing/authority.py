@@ -13,7 +13,7 @@ from zmesh.errors import ProtocolViolation
 from zmesh.security import Authority
 from zmesh.security.administration import Administration
 from zmesh.security.keys import signing_public_of
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.testing.world import Host, World
 

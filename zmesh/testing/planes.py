@@ -59,7 +59,7 @@ from zmesh.security import Authority, Identity, RunningNode, fingerprint_of
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.keys import z85_encode
-from zmesh.security.policy_order import PolicyOrder
+from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.testing.authority import SimulatedRulings, administration_of, mesh_id_of, rulings_of
 from zmesh.testing.loop import VirtualLoop

@@ -28,7 +28,7 @@ import zmq
 
 from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import ProtocolViolation
-from zmesh.forks import direct_descriptors
+from zmesh.process.forks import direct_descriptors
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections

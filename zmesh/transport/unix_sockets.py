@@ -40,8 +40,8 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.errors import ProtocolViolation
-from zmesh.forks import direct_descriptors
 from zmesh.ports import SubscriberReceiver
+from zmesh.process.forks import direct_descriptors
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections
 from zmesh.transport.shared_memory import NO_SLOT, SharedMemoryReader, SharedMemoryWriter

@@ -21,8 +21,8 @@ from msgspec import Struct
 
 from zmesh.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
-from zmesh.forks import listening_ports, peer_endpoints
 from zmesh.ports import FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver
+from zmesh.process.forks import listening_ports, peer_endpoints
 from zmesh.security import Identity
 from zmesh.wire.control import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 from zmesh.wire.limits import MAX_PART_BYTES

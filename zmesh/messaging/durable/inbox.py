@@ -30,12 +30,12 @@ from zmesh.core.durable import (
 )
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, PeerLost, ProtocolViolation, Refused
-from zmesh.loop import called_back
 from zmesh.messaging.durable.outbox import CACHED_BYTES, RETRY_S, MeshView, on_clock, read_payloads
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.runtime import NodeRuntime, unsealed
+from zmesh.process.loop import called_back
 from zmesh.security.access import explain_refused_message
 from zmesh.security.sealing import purpose_of_message
 from zmesh.storage.messages import (

@@ -33,11 +33,11 @@ from zmesh.core.durable import (
 from zmesh.core.life import LossCause
 from zmesh.core.shared_work import AbsenceTracker, Reachability, SharedWork, ranges_of
 from zmesh.errors import JournalError, MessageFailed, NetworkError, PeerLost, UsageError
-from zmesh.loop import called_back
 from zmesh.messaging.delivery_status import Receipt, message_failure
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import Capability, MessageState
+from zmesh.process.loop import called_back
 from zmesh.storage.messages import MessageJournal, OutboxTable, RunTable, StoredRun
 from zmesh.wire.data import (
     MAX_POSTED,

@@ -29,7 +29,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import Router
 from zmesh.model import MessageState
 from zmesh.registry.registry import Registry
-from zmesh.security.policy import Act
+from zmesh.security.policy.rules import Act
 from zmesh.security.sealing import purpose_of_message
 from zmesh.storage.messages import Membership
 from zmesh.wire.data import MAX_TOLD, AskMembers, MembersNote, ReportedMember

@@ -77,7 +77,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.ports import Outlet, PeerAddress, Seal
 from zmesh.registry.registry import StartupPeers
-from zmesh.security.policy import EVERYONE, Act
+from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.security.sealing import purpose_of_publication
 from zmesh.wire.data import (
     SEALED,

@@ -15,12 +15,12 @@ from typing import Final
 from zmesh.core.life import LossCause
 from zmesh.core.routing import AskAgent, AttemptOutcome, RequestPlan
 from zmesh.errors import InternalError, MessageFailed, NetworkError, PeerLost, UnknownAgent
-from zmesh.loop import outcome
 from zmesh.messaging.delivery_status import DeliveryProgress
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.routing import Destination, Router
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessagePriority, MessageType
+from zmesh.process.loop import outcome
 from zmesh.registry.registry import Registry
 from zmesh.wire.data import Kind
 

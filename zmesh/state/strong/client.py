@@ -24,7 +24,7 @@ from zmesh.core.strong import (
     TxnDone,
 )
 from zmesh.errors import MinorityPartition, NetworkError, Refused, UsageError
-from zmesh.loop import LoopThread
+from zmesh.process.loop import LoopThread
 from zmesh.state.strong.store import (
     TIMEOUT_S,
     ChangesGone,

@@ -24,7 +24,7 @@ from zmesh.core.raft import (
 )
 from zmesh.core.strong import KeyValueStore, StoreSnapshot, load_snapshot
 from zmesh.errors import JournalError, check
-from zmesh.loop import called_back
+from zmesh.process.loop import called_back
 from zmesh.security.keys import is_there, write_private
 from zmesh.storage.files import JournalLoss
 from zmesh.storage.journal import Journal

@@ -12,7 +12,7 @@ from typing import Final
 from zmesh.core.strong import Command, Compare, Delete, Get, Operation, Put, Range, RevokeLease, SessionCommand, Txn
 from zmesh.model import RESERVED_KEYS
 from zmesh.security.access import AccessControl, explain_refusal, explain_unsealed
-from zmesh.security.policy import ANYTHING, Act
+from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.wire.strong import (
     GroupAction,
     ManageGroup,

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from zmesh.errors import ConfigurationError
-from zmesh.security.policy import Act
-from zmesh.security.policy_file import PolicyError, read_policy
-from zmesh.security.policy_sentences import ask_policy, parse_sentence
+from zmesh.security.policy.file import PolicyError, read_policy
+from zmesh.security.policy.rules import Act
+from zmesh.security.policy.sentences import ask_policy, parse_sentence
 
 GOOD = """\
 [robots]

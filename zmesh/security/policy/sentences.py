@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.errors import UsageError
-from zmesh.security.policy import (
+from zmesh.security.policy.rules import (
     ANYTHING,
     GROUP_ACTS,
     Act,

@@ -2,7 +2,7 @@
 
 It reads TOML's tables afresh for each request, and decides about a pattern by trying all short names that it matches.
 
-    python -m tests.security.policy_reference --requests 1000000
+    python -m tests.security.policy.reference --requests 1000000
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import tomllib
 from collections.abc import Iterator
 from typing import Any
 
-from zmesh.security.policy import Act, Actor
-from zmesh.security.policy_file import PolicyError, read_policy
+from zmesh.security.policy.file import PolicyError, read_policy
+from zmesh.security.policy.rules import Act, Actor
 
 KEYS = {
     "offer": Act.OFFER,

@@ -26,7 +26,7 @@ from msgspec import Struct
 
 from zmesh.core.trust import MAX_ROLE_LENGTH, NAME_PATTERN
 from zmesh.errors import ConfigurationError, UsageError
-from zmesh.security.policy import (
+from zmesh.security.policy.rules import (
     ANYTHING,
     EVERYONE,
     NODE_ACTS,
@@ -39,7 +39,7 @@ from zmesh.security.policy import (
     overlaps,
     words_of,
 )
-from zmesh.security.policy_sentences import KEYS, example_problem, nearest_name, parse_sentence, target_problem
+from zmesh.security.policy.sentences import KEYS, example_problem, nearest_name, parse_sentence, target_problem
 
 __all__ = ["PolicyError", "PolicyProblem", "read_policy"]
 

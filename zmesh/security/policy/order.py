@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 from zmesh.core.rulings import KeyNames
 from zmesh.errors import ProtocolViolation
 from zmesh.security.certificates import is_genuine
-from zmesh.security.policy_file import MAX_POLICY_BYTES
+from zmesh.security.policy.file import MAX_POLICY_BYTES
 
 # part of what is signed, so that a signature for another purpose is not valid here
 CONTEXT: Final = b"zmesh policy 1\0"

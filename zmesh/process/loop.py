@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, ClassVar, Final, TypeVar
 
 from zmesh.errors import InternalError, NetworkError, UsageError
-from zmesh.forks import handled_signals
+from zmesh.process.forks import handled_signals
 
 __all__ = ["LoopThread", "called_back", "event_loop_name", "finished", "run"]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.security.policy_reference import compare
-from zmesh.security import policy as policy_module
-from zmesh.security.policy import EVERYONE, Act, Actor, Grant, Policy, covers, overlaps, words_of
-from zmesh.security.policy_file import read_policy
+from tests.security.policy.reference import compare
+from zmesh.security.policy import rules as policy_module
+from zmesh.security.policy.file import read_policy
+from zmesh.security.policy.rules import EVERYONE, Act, Actor, Grant, Policy, covers, overlaps, words_of
 
 HOME = """
 [robots]

@@ -1,0 +1,1 @@
+"""This process and its system: the event loop, forks and open files."""
