@@ -27,8 +27,8 @@ from msgspec.structs import replace
 from zmesh.config import PRESETS, Timings
 from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
+from zmesh.interfaces import ControlNotice, PeerNotice
 from zmesh.model import now_ms
-from zmesh.ports import ControlNotice, PeerNotice
 from zmesh.security import Identity, Keystore, NodeKeys, Verifier
 from zmesh.transport.zeromq import bind_port_block
 

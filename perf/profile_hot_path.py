@@ -31,8 +31,8 @@ from zmesh.messaging.mailbox import DEFAULT_LIMIT, Batch, Mailbox, MailboxLimits
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
 from zmesh.messaging.tracing import Tracing
 from zmesh.model import AgentMessage, Overflow, now_ms
-from zmesh.ports import Counters
 from zmesh.process.loop import LoopThread
+from zmesh.statistics import Counters
 from zmesh.wire.data import Frame, Kind, NodeNote, Run, decode_frame, encode
 from zmesh.wire.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
 

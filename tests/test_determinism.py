@@ -18,7 +18,8 @@ FOLDERS = ("core", "testing", "wire", "messaging", "registry")
 SIMULATED = [path for name in FOLDERS for path in sorted((ROOT / "zmesh" / name).rglob("*.py"))]
 SIMULATED += sorted((ROOT / "tests" / "subjects").glob("*.py"))
 # The rest of a simulated AgentNetwork, without ``network`` and ``model``, which have calls that only real nodes make.
-SIMULATED += [ROOT / f"zmesh/{name}.py" for name in ("coordinator/coordinator", "node", "planes", "ports")]
+FILES = ("coordinator/coordinator", "node", "planes", "interfaces", "incidents", "statistics")
+SIMULATED += [ROOT / f"zmesh/{name}.py" for name in FILES]
 # These start simulations but do not run in them: they count CPU seconds, cores and processes.
 OUTSIDE = {
     "zmesh/testing/__main__.py",

@@ -58,7 +58,6 @@ from zmesh.model import (
 )
 from zmesh.network import AgentNetwork
 from zmesh.node import AuthorityMember, Incident, NetworkInfo
-from zmesh.ports import Durations, NodeActivity, Statistics
 from zmesh.process.loop import event_loop_name, run
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, RegistryEvent, RegistryEventKind, RegistryView
@@ -66,6 +65,7 @@ from zmesh.state.backup import back_up_state, back_up_strong_state, restore_stat
 from zmesh.state.state import State
 from zmesh.state.strong.store import Fence, StrongMember, StrongStatus
 from zmesh.state.values import Counter, Flag, MultiRegister, Register, Resolution, SharedMap, SharedSet
+from zmesh.statistics import Durations, NodeActivity, Statistics
 from zmesh.storage.messages import DeadLetter
 from zmesh.version import __version__
 from zmesh.wire.data import Progress

@@ -16,6 +16,7 @@ from zmesh.coordinator.coordinator import Unfinished
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
 from zmesh.errors import ConfigurationError, InvitationError, NotJoined, UsageError
+from zmesh.incidents import IncidentNotice
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.delivery_status import Receipt
@@ -27,7 +28,6 @@ from zmesh.messaging.why import Explanation, explain
 from zmesh.model import AgentMessage, Capability, DistributedState, Overflow
 from zmesh.node import AuthorityMember, Incident, NetworkInfo, Node, incident_of
 from zmesh.planes import Planes
-from zmesh.ports import IncidentNotice, NodeActivity, Statistics
 from zmesh.process.loop import finished
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import EventStream, Registry
@@ -37,6 +37,7 @@ from zmesh.security.audit import AuditEvent, AuditFindings, AuditQuery
 from zmesh.security.audit_check import AuditVerdict
 from zmesh.security.sealing import Unsealed, purpose_of_data
 from zmesh.state.state import State
+from zmesh.statistics import NodeActivity, Statistics
 from zmesh.storage.messages import DeadLetter
 
 __all__ = ["AgentNetwork"]

@@ -20,6 +20,8 @@ from zmesh.coordinator.partitions import Partitions
 from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
+from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.interfaces import endpoint_of
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
@@ -30,7 +32,6 @@ from zmesh.monitoring.activity import MeshActivity
 from zmesh.monitoring.audit_search import AuditSearch
 from zmesh.monitoring.auditor import Auditor
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
-from zmesh.ports import IncidentLog, IncidentNotice, Statistics, endpoint_of
 from zmesh.process.loop import LoopThread
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security import Identity, PolicyStatus, Verifier
@@ -40,6 +41,7 @@ from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Sealer
 from zmesh.state.state import StateHost
+from zmesh.statistics import Statistics
 
 logger = logging.getLogger("zmesh")
 

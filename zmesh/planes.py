@@ -14,7 +14,8 @@ from typing import NamedTuple, Protocol, Unpack
 from zmesh.config import NetworkConfig
 from zmesh.core.membership.messages import AuthorityPart, NodeRecord, RecordChanges
 from zmesh.discovery.addresses import Announcement
-from zmesh.ports import Carrier, ControlNotice, ControlStatistics, IncidentNotice, Loads, Seal
+from zmesh.incidents import IncidentNotice
+from zmesh.interfaces import Carrier, ControlNotice, Loads, Seal
 from zmesh.security import Authority, Identity, RunningNode, StateFiles
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
@@ -22,6 +23,7 @@ from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.state.strong.disk import MemberFileStorage, MemberStorage
 from zmesh.state.weak_store import ShardsStorage, StoredShards
+from zmesh.statistics import ControlStatistics
 from zmesh.storage.messages import MessageStorage
 
 

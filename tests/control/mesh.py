@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from zmesh.config import PRESETS, Timings
 from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
+from zmesh.incidents import IncidentNotice
+from zmesh.interfaces import ControlNotice, PeerNotice, RenumberNotice
 from zmesh.model import now_ms
-from zmesh.ports import ControlNotice, IncidentNotice, PeerNotice, RenumberNotice
 from zmesh.security import Authority, Identity, Keystore, NodeKeys, Verifier
 from zmesh.transport.zeromq import bind_port_block
 

@@ -34,8 +34,9 @@ from zmesh.core.membership.messages import (
     ViewRequest,
     ViewUpdate,
 )
+from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.interfaces import ControlAddress
 from zmesh.model import now_ms
-from zmesh.ports import ControlAddress, IncidentLog, IncidentNotice
 from zmesh.security import Verifier
 from zmesh.wire.control import decode_membership
 

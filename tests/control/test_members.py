@@ -20,8 +20,8 @@ from zmesh.control.thread import ControlLoop
 from zmesh.core.membership import view
 from zmesh.core.membership.machine import Membership
 from zmesh.core.membership.messages import AgentRecord, ProbeOutcome
+from zmesh.interfaces import ControlAddress
 from zmesh.model import now_ms
-from zmesh.ports import ControlAddress
 from zmesh.security import Verifier
 
 NODES = 10

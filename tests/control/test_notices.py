@@ -17,7 +17,8 @@ from zmesh.control.notices import MemberNotices
 from zmesh.core.membership.messages import Alive, MemberEventKind, NodeRecord, ViewNotice, contact_of
 from zmesh.core.membership.view import record_hash_of
 from zmesh.errors import ProtocolViolation
-from zmesh.ports import ControlAddress, IncidentLog, PeerNotice
+from zmesh.incidents import IncidentLog
+from zmesh.interfaces import ControlAddress, PeerNotice
 from zmesh.wire.control import encode_membership, encode_record
 
 Kind = MemberEventKind

@@ -14,8 +14,8 @@ from tests.security.makers import DAY_MS, HOUR_MS, NOW, YEAR_MS, founded, identi
 from zmesh import InvitationError, NetworkConfig
 from zmesh.control import planes
 from zmesh.control.planes import WARNINGS_MS, CertificateRenewal, take_identity
+from zmesh.incidents import IncidentNotice
 from zmesh.model import now_ms
-from zmesh.ports import IncidentNotice
 from zmesh.security import IdentityLock, Keystore
 
 

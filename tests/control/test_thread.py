@@ -25,7 +25,7 @@ from zmesh.control.members import Members
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.core.membership.own import Renumbering
-from zmesh.ports import RenumberNotice
+from zmesh.interfaces import RenumberNotice
 
 DAY_MS = 86_400_000
 # For tests that list all events of a node: one that stands still for a moment is not suspected.

@@ -15,8 +15,8 @@ from zmesh.coordinator import coordinator
 from zmesh.coordinator.coordinator import DIALLED_AT_ONCE, MAX_REMEMBERED, PeerCache
 from zmesh.core.membership.messages import MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError
+from zmesh.incidents import IncidentNotice
 from zmesh.model import now_ms
-from zmesh.ports import IncidentNotice
 from zmesh.registry.registry import Registry
 
 

@@ -17,7 +17,7 @@ from tests.gateway.gateways import gateway, new_token, shown
 from tests.integration.meshes import Mesh, agents, in_loop, until
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
-from zmesh.ports import Counters
+from zmesh.statistics import Counters
 
 
 def samples(text: bytes) -> dict[str, float]:

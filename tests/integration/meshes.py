@@ -19,7 +19,7 @@ from zmesh import NetworkConfig
 from zmesh.config import PRESETS, Preset, Timings
 from zmesh.messaging.link import Link
 from zmesh.node import Node
-from zmesh.ports import Counters
+from zmesh.statistics import Counters
 from zmesh.testing import inspect_node
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from tests.integration.meshes import Mesh, agents, in_loop, node_of, until
 from zmesh import NodeStatus
 from zmesh.control.members import Members
 from zmesh.control.thread import ControlLoop
-from zmesh.ports import SharedPlaneState
+from zmesh.interfaces import SharedPlaneState
 
 SILENT_MS = 3000  # no heartbeat for three times as long as it takes to be suspected
 

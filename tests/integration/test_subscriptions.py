@@ -24,9 +24,9 @@ from tests.integration.test_groups import Ear
 from zmesh.coordinator import coordinator
 from zmesh.core.broadcast import PublisherEffect, TellSubscriber
 from zmesh.core.membership.messages import NodeRecord
+from zmesh.interfaces import PeerAddress
 from zmesh.messaging.groups.publishing import Groups, PublishedTopic
 from zmesh.messaging.groups.subscriptions import topic_of
-from zmesh.ports import PeerAddress
 from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.zeromq import NoMoreFiles, SubSocket
 

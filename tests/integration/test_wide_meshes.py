@@ -21,13 +21,13 @@ from zmesh.control.thread import ControlPlane
 from zmesh.core.broadcast import PublisherEffect
 from zmesh.core.membership import view
 from zmesh.core.membership.messages import NodeRecord
+from zmesh.interfaces import PeerAddress
 from zmesh.messaging.groups import publishing as groups
 from zmesh.messaging.groups import subscriptions
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.publishing import Groups, PublishedTopic, Publisher
 from zmesh.messaging.groups.subscriptions import topic_of
 from zmesh.messaging.link import LinkTable
-from zmesh.ports import PeerAddress
 from zmesh.testing import inspect_node
 
 NODES = 8

@@ -9,11 +9,11 @@ from typing import Any
 
 from tests.integration.meshes import PATIENCE_S
 from zmesh.errors import PeerLost
+from zmesh.interfaces import PeerAddress
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Route
 from zmesh.model import Overflow
-from zmesh.ports import PeerAddress
 from zmesh.wire.data import Frame, Kind, OutcomeNote, Run, decode_frame, encode
 from zmesh.wire.limits import WIRE_VERSION
 

@@ -7,8 +7,8 @@ from math import inf
 import pytest
 
 from tests.subjects.healing import Work, cut_and_heal, shapes_of
+from zmesh.interfaces import PeerAddress
 from zmesh.messaging.link import LinkTable
-from zmesh.ports import PeerAddress
 from zmesh.testing.planes import SimulatedTransport
 from zmesh.testing.world import LivenessFailure
 

@@ -12,9 +12,11 @@ import zmq
 from tests.control.mesh import Mesh
 from zmesh.control.admission import AllowList, ZapHandler
 from zmesh.errors import ProtocolViolation
+from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.interfaces import PeerAddress, SharedPlaneState, Transport
 from zmesh.model import now_ms
-from zmesh.ports import Counters, IncidentLog, IncidentNotice, PeerAddress, SharedPlaneState, Transport
 from zmesh.security import Identity, Verifier
+from zmesh.statistics import Counters
 from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.tls import tls_socket
 from zmesh.transport.zeromq import bind_port_block

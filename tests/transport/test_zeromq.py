@@ -21,7 +21,7 @@ from tests.integration.processes import ROOT
 from tests.namespaces import Machine, MachineFactory
 from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError
-from zmesh.ports import PeerAddress, SharedPlaneState
+from zmesh.interfaces import PeerAddress, SharedPlaneState
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
     DealerTransport,

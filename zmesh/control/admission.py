@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from zmesh.core.membership.messages import Alive
 from zmesh.discovery.addresses import usable_addresses
-from zmesh.ports import UNKNOWN, IncidentLog
+from zmesh.incidents import UNKNOWN, IncidentLog
 from zmesh.security import CertificateRefused, RefusalReason, VerifiedCertificate, Verifier
 from zmesh.security.keys import z85_encode
 from zmesh.transport.zeromq import (

@@ -23,7 +23,8 @@ from msgspec import Struct, field
 
 from zmesh.control.admission import AllowList
 from zmesh.core.membership.messages import Contact, ProbeOutcome
-from zmesh.ports import ControlAddress, IncidentLog
+from zmesh.incidents import IncidentLog
+from zmesh.interfaces import ControlAddress
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
     EVENTS,

@@ -48,8 +48,9 @@ from zmesh.core.introduction import (
 from zmesh.core.membership.messages import Alive, Contact
 from zmesh.core.rulings import KeyNames, Standing
 from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
+from zmesh.incidents import IncidentLog
+from zmesh.interfaces import ControlAddress
 from zmesh.model import now_ms
-from zmesh.ports import ControlAddress, IncidentLog
 from zmesh.security import (
     Authority,
     CertificateRefused,

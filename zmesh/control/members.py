@@ -44,16 +44,16 @@ from zmesh.core.membership.messages import (
 from zmesh.core.membership.view import View
 from zmesh.core.rulings import Standing
 from zmesh.errors import KeystoreError, MessageTooLarge, ProtocolViolation
-from zmesh.model import now_ms
-from zmesh.ports import (
+from zmesh.incidents import IncidentLog
+from zmesh.interfaces import (
     ControlAddress,
     ControlNotice,
     ExpelledNotice,
-    IncidentLog,
     PolicyNotice,
     RenumberNotice,
     SharedPlaneState,
 )
+from zmesh.model import now_ms
 from zmesh.security import CertificateRefused, Identity, VerifiedCertificate, Verifier
 from zmesh.security.certificates import StatementSigner
 from zmesh.security.policy.order import PolicyOrder

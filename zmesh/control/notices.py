@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from zmesh.core.membership.messages import Alive, MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import ProtocolViolation
-from zmesh.ports import ControlAddress, PeerNotice
+from zmesh.interfaces import ControlAddress, PeerNotice
 from zmesh.wire.control import decode_record
 
 ENDS: Final = (MemberEventKind.DIED, MemberEventKind.LEFT)

@@ -31,9 +31,10 @@ from zmesh.discovery.addresses import (
 )
 from zmesh.discovery.search import Discovery
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
+from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.interfaces import ControlNotice, SharedPlaneState
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
-from zmesh.ports import ControlNotice, IncidentLog, IncidentNotice, SharedPlaneState
 from zmesh.process.forks import listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
 from zmesh.process.open_files import raise_file_limit

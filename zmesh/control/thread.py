@@ -24,11 +24,13 @@ from zmesh.control.introduction import FindAuthority, Introductions, Introductio
 from zmesh.control.members import Members
 from zmesh.core.membership.messages import NodeRecord, RecordChanges
 from zmesh.errors import check
+from zmesh.incidents import IncidentLog
+from zmesh.interfaces import ControlNotice, Loads, SharedPlaneState
 from zmesh.messaging import mailbox
 from zmesh.model import now_ms
-from zmesh.ports import ControlNotice, ControlStatistics, IncidentLog, Loads, SharedPlaneState
 from zmesh.security import Identity, Verifier
 from zmesh.security.rulings import Rulings
+from zmesh.statistics import ControlStatistics
 from zmesh.transport.zeromq import BoundSockets
 
 logger = logging.getLogger("zmesh.control")

@@ -32,6 +32,16 @@ from zmesh.errors import (
     RequestTimeout,
     UsageError,
 )
+from zmesh.incidents import IncidentNotice
+from zmesh.interfaces import (
+    ControlNotice,
+    ExpelledNotice,
+    PeerAddress,
+    PeerNotice,
+    PolicyNotice,
+    RenumberNotice,
+    endpoint_of,
+)
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
@@ -40,16 +50,6 @@ from zmesh.messaging.local import LocalOutbox
 from zmesh.messaging.outbox import Outbox
 from zmesh.model import check_timeout
 from zmesh.planes import NodeCredentials
-from zmesh.ports import (
-    ControlNotice,
-    ExpelledNotice,
-    IncidentNotice,
-    PeerAddress,
-    PeerNotice,
-    PolicyNotice,
-    RenumberNotice,
-    endpoint_of,
-)
 from zmesh.process.loop import finished
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal

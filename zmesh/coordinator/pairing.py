@@ -19,7 +19,8 @@ from msgspec import Meta
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.discovery.addresses import Announcement, is_numeric
 from zmesh.errors import InvitationError, NetworkError
-from zmesh.ports import IncidentNotice, endpoint_of
+from zmesh.incidents import IncidentNotice
+from zmesh.interfaces import endpoint_of
 from zmesh.process.loop import outcome
 from zmesh.registry.registry import EventStream
 from zmesh.security.pairing import (

@@ -15,7 +15,7 @@ from starlette.types import Send
 
 from zmesh import AgentMessage, UsageError
 from zmesh.gateway.protocol import Codec, Line, PublishedOp
-from zmesh.ports import HandledElsewhere
+from zmesh.interfaces import HandledElsewhere
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
 SENT_TOGETHER_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much

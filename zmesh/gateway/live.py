@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from zmesh import AgentNetwork, AgentNode, Durations, NetworkError, NodeActivity, NodeInfo, NodeStatus
 from zmesh.model import MeshStatus, now_ms
-from zmesh.ports import Counters
+from zmesh.statistics import Counters
 from zmesh.version import __version__
 
 INTERVAL_S: Final = 1.0

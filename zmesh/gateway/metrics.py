@@ -16,8 +16,8 @@ from typing import Final
 from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.model import NodeStatus
 from zmesh.network import AgentNetwork
-from zmesh.ports import Counters, Durations, Statistics
 from zmesh.security import Keystore
+from zmesh.statistics import Counters, Durations, Statistics
 from zmesh.version import __version__
 
 try:

@@ -22,6 +22,7 @@ from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.core.streams import StreamSink
 from zmesh.errors import AgentExists, MessageFailed, NetworkError, NotJoined, PeerLost, UnknownAgent, UsageError
+from zmesh.interfaces import Seal
 from zmesh.messaging.arguments import (
     check_agent,
     check_agent_id,
@@ -62,7 +63,6 @@ from zmesh.messaging.routing import (
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.streams import Append, RequestOpener, RequestOptions, RouteTo, Stream, check_options
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
-from zmesh.ports import Seal
 from zmesh.process.forks import senders
 from zmesh.process.loop import LoopThread
 from zmesh.registry.health import HealthCheck, HealthMonitor

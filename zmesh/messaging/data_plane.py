@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from zmesh.interfaces import Carrier
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.local import LocalOutbox
@@ -13,7 +14,6 @@ from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.message_reports import MessageReports
 from zmesh.messaging.requests import Requests
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.ports import Carrier
 from zmesh.security.access import AccessControl
 from zmesh.security.sealing import Sealer
 

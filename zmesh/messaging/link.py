@@ -33,13 +33,13 @@ from zmesh.core.delivery import (
 from zmesh.core.life import LossCause
 from zmesh.core.trust import show_span
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation
+from zmesh.interfaces import PeerAddress
 from zmesh.messaging.delivery_status import EndedSessions, check_refused
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.losses import messages_among
 from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, PriorityLock, Route, WaitingSender
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessagePriority
-from zmesh.ports import PeerAddress
 from zmesh.wire.data import (
     FLAG_ACK_NOW,
     FLAG_PROBE,

@@ -13,7 +13,7 @@ from typing import Final
 from zmesh.core.life import Loss, LossCause, LossLedger, shortened
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.requests import UNKNOWN_AGENT
-from zmesh.ports import Counters
+from zmesh.statistics import Counters
 from zmesh.wire.data import Kind, RefusalNote, Run, encode_failure, run_length
 from zmesh.wire.limits import ATTACHMENT_BYTES
 

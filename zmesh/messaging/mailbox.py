@@ -21,6 +21,7 @@ import msgspec
 
 from zmesh.core.life import LossCause, MailboxPressure, PriorityQueue, SenderPace
 from zmesh.errors import PeerLost
+from zmesh.interfaces import HandledElsewhere
 from zmesh.messaging.handlers import (
     CANCELLED,
     NOT_RESUMABLE,
@@ -44,8 +45,8 @@ from zmesh.messaging.requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AG
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import Tracing
 from zmesh.model import AgentMessage, Overflow
-from zmesh.ports import Counters, HandledElsewhere
 from zmesh.security.access import explain_refused_message
+from zmesh.statistics import Counters
 from zmesh.wire.data import Kind, PaceNote, RefusalNote, Run, decode_credit, decode_watch
 from zmesh.wire.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES
 

@@ -37,7 +37,7 @@ from zmesh.errors import (
 )
 from zmesh.messaging.outbox import Outbox, ReceivedMessage, Route, received_messages
 from zmesh.model import AgentMessage
-from zmesh.ports import Counters, DurationCounter
+from zmesh.statistics import Counters, DurationCounter
 from zmesh.wire.data import Kind, Progress, Run, decode_failure, decode_progress
 from zmesh.wire.limits import MAX_TTL_MS
 

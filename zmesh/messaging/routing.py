@@ -31,6 +31,7 @@ from zmesh.core.routing import (
     Target,
 )
 from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
+from zmesh.interfaces import Loads
 from zmesh.messaging.arguments import checked_capability
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.link import LinkTable
@@ -38,9 +39,9 @@ from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, Capability, Choice, MessagePriority, MessageType
-from zmesh.ports import Counters, Loads
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
+from zmesh.statistics import Counters
 from zmesh.wire.data import Kind
 from zmesh.wire.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 

@@ -7,11 +7,12 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from zmesh.errors import ProtocolViolation, Refused
+from zmesh.interfaces import Carrier
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.tracing import Tracing
-from zmesh.ports import Carrier, Counters, DurationCounter
 from zmesh.security.access import AccessControl, EmptyDirectory
 from zmesh.security.sealing import Sealer
+from zmesh.statistics import Counters, DurationCounter
 
 TICK_S: Final = 0.02  # stalled acknowledgements and deadlines are checked this often
 

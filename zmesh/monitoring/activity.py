@@ -16,9 +16,9 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
-from zmesh.ports import Durations, NodeActivity, Statistics
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
+from zmesh.statistics import Durations, NodeActivity, Statistics
 from zmesh.wire.data import MAX_REPORTED, ActivityReport, AskActivity, AskLosses, LossReport, ReportedLoss
 from zmesh.wire.limits import INLINE_BYTES
 

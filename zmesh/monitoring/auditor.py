@@ -19,11 +19,12 @@ from msgspec.structs import replace
 from zmesh.core.membership.messages import MemberEventKind, NodeRecord
 from zmesh.core.rulings import Ruling, Standing
 from zmesh.errors import KeystoreError
+from zmesh.incidents import IncidentNotice
+from zmesh.interfaces import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
 from zmesh.monitoring.witness import Witness
 from zmesh.planes import NodeCredentials
-from zmesh.ports import ControlNotice, ExpelledNotice, IncidentNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
 from zmesh.security.administration import key_label
 from zmesh.security.audit import AuditEntry, AuditEvent, AuditLog, LogEnd

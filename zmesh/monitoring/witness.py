@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from zmesh.errors import KeystoreError, NetworkError, ProtocolViolation
+from zmesh.incidents import IncidentNotice
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.planes import NodeCredentials
-from zmesh.ports import IncidentNotice
 from zmesh.registry.registry import Registry
 from zmesh.security.audit import AuditEvent, AuditFiles, LogEnd
 from zmesh.security.audit_check import Checkpoint, countersign, read_checkpoint

@@ -23,8 +23,8 @@ from msgspec.structs import replace
 from zmesh.core.broadcast import matches
 from zmesh.core.membership.messages import AgentRecord, MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import NetworkError, NotJoined, PeerLost, RequestTimeout, UnknownAgent, UsageError
+from zmesh.interfaces import endpoint_of
 from zmesh.model import AgentNode, Capability, NodeInfo, NodeStatus, check_timeout
-from zmesh.ports import endpoint_of
 from zmesh.process.loop import LoopThread
 
 logger = logging.getLogger("zmesh.registry")

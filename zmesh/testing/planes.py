@@ -41,26 +41,25 @@ from zmesh.core.membership.messages import (
     contact_of,
 )
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
-from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
-from zmesh.ports import (
+from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.interfaces import (
     ControlAddress,
     ControlNotice,
-    ControlStatistics,
     FrameReceiver,
-    IncidentLog,
-    IncidentNotice,
     Loads,
     PeerAddress,
     PolicyNotice,
     RenumberNotice,
     SubscriberReceiver,
 )
+from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
 from zmesh.security import Authority, Identity, RunningNode, fingerprint_of
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.keys import z85_encode
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
+from zmesh.statistics import ControlStatistics
 from zmesh.testing.authority import SimulatedRulings, administration_of, mesh_id_of, rulings_of
 from zmesh.testing.loop import VirtualLoop
 from zmesh.testing.storage import SimulatedMember, SimulatedMessages, SimulatedShards

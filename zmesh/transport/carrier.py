@@ -21,7 +21,7 @@ from typing import Final
 
 import zmq
 
-from zmesh.ports import FrameReceiver, Inbound, PeerAddress, SharedPlaneState, SubscriberReceiver, Subscription
+from zmesh.interfaces import FrameReceiver, Inbound, PeerAddress, SharedPlaneState, SubscriberReceiver, Subscription
 from zmesh.security.keys import fingerprint_of
 from zmesh.transport.incoming import IncomingConnections
 from zmesh.transport.tls import TlsConnection, TlsListener

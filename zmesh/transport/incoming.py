@@ -17,7 +17,7 @@ from typing import ClassVar, Final
 import zmq
 
 from zmesh.errors import ProtocolViolation
-from zmesh.ports import FrameReceiver, SharedPlaneState
+from zmesh.interfaces import FrameReceiver, SharedPlaneState
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
 REVIEW_S: Final = 1.0  # a tenth of all connections is reviewed each time

@@ -40,7 +40,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.errors import ProtocolViolation
-from zmesh.ports import SubscriberReceiver
+from zmesh.interfaces import SubscriberReceiver
 from zmesh.process.forks import direct_descriptors
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from zmesh.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
-from zmesh.ports import FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver
+from zmesh.interfaces import FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver
 from zmesh.process.forks import listening_ports, peer_endpoints
 from zmesh.security import Identity
 from zmesh.wire.control import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES

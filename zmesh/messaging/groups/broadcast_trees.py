@@ -30,13 +30,13 @@ from zmesh.core.plumtree import (
     TreeMessage,
 )
 from zmesh.errors import PeerLost, ProtocolViolation
+from zmesh.interfaces import Seal
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.groups.subscriptions import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.link import Link, LinkTable
 from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.ports import Seal
 from zmesh.wire.control import LeaveTree, SignedFrame, decode_tree, encode_tree
 from zmesh.wire.data import Kind, Run, terms_of
 from zmesh.wire.limits import INLINE_BYTES

@@ -42,6 +42,7 @@ from zmesh.core.broadcast import (
 from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import MAX_QUEUES, NodeRecord
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, UsageError
+from zmesh.interfaces import Outlet, PeerAddress, Seal
 from zmesh.messaging.arguments import (
     check_callback,
     check_terms,
@@ -75,7 +76,6 @@ from zmesh.messaging.message_reports import UNKNOWN, MessageIdParts, report_with
 from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
-from zmesh.ports import Outlet, PeerAddress, Seal
 from zmesh.registry.registry import StartupPeers
 from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.security.sealing import purpose_of_publication

@@ -30,6 +30,7 @@ from zmesh.core.broadcast import (
 )
 from zmesh.core.life import LossCause
 from zmesh.errors import ProtocolViolation, Refused
+from zmesh.interfaces import PeerAddress, Subscription
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Batch, Creditor, Mailbox, Mailboxes
 from zmesh.messaging.outbox import (
@@ -41,7 +42,6 @@ from zmesh.messaging.outbox import (
 )
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.model import MissedMessages
-from zmesh.ports import PeerAddress, Subscription
 from zmesh.security.access import AccessControl
 from zmesh.security.sealing import purpose_of_publication, sealed_purpose
 from zmesh.wire.data import (
