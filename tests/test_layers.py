@@ -70,6 +70,7 @@ BROKEN_ON_PURPOSE = {
         "messaging/link.py",
         "import zmesh.transport.zeromq",
     ),
+    "no component imports a transport": ("registry/planted.py", "import zmesh.transport.tls"),
     "patterns work without a mesh": ("patterns/planted.py", "import zmesh.config"),
     "the programs use the public API alone (zmesh and zmesh.security)": (
         "tools/planted.py",

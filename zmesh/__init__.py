@@ -11,10 +11,14 @@ zmesh.run(main())
 """
 
 import gc
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from zmesh.version import __version__
+from zmesh.moved import MovedModules
+from zmesh.version import __version__ as __version__
+
+sys.meta_path.append(MovedModules())
 
 if TYPE_CHECKING:
     from zmesh.api import *

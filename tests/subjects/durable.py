@@ -1,6 +1,6 @@
 """Durable messages in the simulator: senders and receivers with journals, over links that break.
 
-A node does here what ``zmesh.messaging.durable.messages`` does: it commits before it says that it has something, loads the runs
+A node does here what ``zmesh.messaging.durable`` does: it commits before it says that it has something, loads the runs
 that the machines name, and begins anew on every connection. A link is in order and loses nothing while it stands.
 Some handlers return at once and others later, some raise, some messages kill the process that handles them, and agents
 go away and come back.

@@ -1,6 +1,6 @@
 """Broadcast trees in the simulator: nodes that publish, on an overlay whose links come and go.
 
-Nodes do here what ``zmesh.messaging.groups.broadcast_trees`` does. A link is a stream that lasts, as the sessions of the data
+Nodes do here what ``groups/broadcast_trees.py`` does. A link is a stream that lasts, as the sessions of the data
 plane do: it loses nothing while both processes live.
 """
 

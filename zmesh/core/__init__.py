@@ -2,7 +2,7 @@
 
 All have the same shape. Inputs (``receive``, ``handle_timeout`` and named events) take the time as an argument and
 return an ordered list of effects. ``next_deadline`` says when to call ``handle_timeout``. The drivers are in
-``zmesh/zeromq``, ``zmesh/messaging`` and ``zmesh/state``.
+``zmesh/control``, ``zmesh/messaging`` and ``zmesh/state``.
 """
 
 __all__: list[str] = []

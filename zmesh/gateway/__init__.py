@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 from zmesh.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from zmesh.gateway.application import app
-    from zmesh.gateway.limits import Limits
+    from zmesh.gateway.application import app as app
+    from zmesh.gateway.limits import Limits as Limits
 
 __all__ = ["Limits", "app"]
 

@@ -1,7 +1,7 @@
 """Durable messages: they survive the restart of either node (docs/design/04-durable-messages.md).
 
-``DurableMessages`` opens the node's journal, and makes its two halves: ``durable_outbox.py`` sends,
-``durable_inbox.py`` receives. Further below are ``once``, and the functions for the journal of a stopped node.
+``DurableMessages`` opens the node's journal, and makes its two halves: ``outbox.py`` sends,
+``inbox.py`` receives. Further below are ``once``, and the functions for the journal of a stopped node.
 """
 
 from __future__ import annotations

@@ -1117,7 +1117,7 @@ def _first_number(held: tuple[int, ref[RunProgress]]) -> int:
     return held[0]
 
 
-# -- payloads and times, for ``durable_inbox.py`` too ------------------------------------------------------------------
+# -- payloads and times, for ``inbox.py`` too --------------------------------------------------------------------------
 
 
 async def read_payloads(table: RunTable, rows: list[int]) -> dict[int, list[bytes]]:

@@ -1,1 +1,5 @@
 """The policy of a mesh: its rules, its file, its sentences and its signed form."""
+
+from zmesh.moved import former_names
+
+__getattr__ = former_names(__name__)

@@ -1,4 +1,4 @@
-"""The content of a policy, and the decisions by it. ``policy_file`` reads a policy from TOML.
+"""The content of a policy, and the decisions by it. ``file.py`` reads a policy from TOML.
 
 A policy names **parties**, which are sets of nodes and agents, and grants each of them acts. There are only grants:
 their order does not matter, and a further line never takes anything away. What no grant covers is refused.
