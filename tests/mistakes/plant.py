@@ -1,0 +1,73 @@
+"""Plants the mistakes of the files beside this one, one at a time, and sees that a test of ``make test`` fails.
+
+    python -m tests.mistakes.plant [WORD ...]      only those whose file or name holds one of the words
+
+A mistake is a table: its name, the ``file``, the text that is ``right`` there, the ``wrong`` one, and the ``tests`` to
+run (files or single tests, below tests/). All happens in a copy of the checkout.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+COPIED = ("zmesh", "patterns", "tools", "tests", "perf", "examples", "docs", "deploy")
+
+
+def mistakes():
+    return {
+        f"{path.stem}: {name}": mistake
+        for path in sorted(Path(__file__).parent.glob("*.toml"))
+        for name, mistake in tomllib.loads(path.read_text(encoding="utf-8")).items()
+    }
+
+
+def verdict(copy, mistake):
+    path = copy / mistake["file"]
+    source = path.read_text(encoding="utf-8")
+    if (count := source.count(mistake["right"])) != 1:
+        return f"OUTDATED: its text stands {count} times in {mistake['file']}"
+    compile(planted := source.replace(mistake["right"], mistake["wrong"]), path, "exec")
+    command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-m", "not slow and not system"]
+    command += [f"tests/{test}" for test in mistake["tests"]]
+    write(path, planted)
+    try:
+        done = subprocess.run(command, cwd=copy, env=os.environ | {"PYTHONPATH": str(copy)}, capture_output=True)
+    finally:
+        write(path, source)
+    said = (done.stdout + done.stderr).decode(errors="replace")
+    if done.returncode == 1 and (failed := re.search(r"^(?:FAILED|ERROR) tests/(\S+::\S+)", said, re.MULTILINE)):
+        return f"caught by {failed[1]}"
+    return "MISSED" if done.returncode == 0 else f"NO VERDICT: {said[-500:]}"
+
+
+def write(path, text):
+    """Python would take its compiled file for current if size and second are the same."""
+    path.write_text(text, encoding="utf-8")
+    for compiled in path.parent.glob(f"__pycache__/{path.stem}.*"):
+        compiled.unlink()
+
+
+def main(words):
+    chosen = {name: each for name, each in mistakes().items() if not words or any(word in name for word in words)}
+    caught = 0
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory)
+        shutil.copy(ROOT / "pyproject.toml", copy)
+        for name in COPIED:
+            shutil.copytree(ROOT / name, copy / name, symlinks=True)
+        for name, mistake in chosen.items():
+            found = verdict(copy, mistake)
+            caught += found.startswith("caught")
+            print(f"{name}: {found}", flush=True)
+    print(f"{caught} of {len(chosen)} mistakes were caught")
+    return 0 if chosen and caught == len(chosen) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
