@@ -9,18 +9,23 @@ SHELL := /bin/bash
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-TEST_SECONDS := 1800  # ends a part of the tests that hangs; on two slow cores all parts take about 15 minutes
+
+# Nothing is left outside the checkout, and Python compiles each file once, when it is first imported.
+PIP := -m pip install -q --no-cache-dir --no-compile --disable-pip-version-check
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help
 help:
-	@echo 'make demo    install into $(VENV) and watch three nodes find each other and talk'
-	@echo 'make test    everything that must pass before a change is merged (under 20 minutes)'
-	@echo 'make check   lint, types and import contracts'
-	@echo 'make docs    write the API reference and the lists of commands from the source'
-	@echo 'make bench   measure; writes perf/results/*.json'
-	@echo 'make soak    simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
-	@echo 'make replay  prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
-	@echo 'make clean   remove $(VENV), caches and builds'
+	@echo 'make demo      install into $(VENV) and watch three nodes find each other and talk'
+	@echo 'make test      lint, types and the quick tests (under 5 minutes); changes nothing outside this checkout'
+	@echo 'make test-all  the same, then the slow tests and those with root, servers and a browser (under 15 minutes)'
+	@echo 'make check     lint, types and import contracts'
+	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see the quick tests catch each'
+	@echo 'make docs      write the API reference and the lists of commands from the source'
+	@echo 'make bench     measure; writes perf/results/*.json'
+	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
+	@echo 'make replay    prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
+	@echo 'make clean     remove $(VENV), caches and builds'
 
 # -- what is installed; again only when the project's metadata changes ------------------------------------------------
 
@@ -31,15 +36,16 @@ $(BIN)/python:
 	@if $(PYTHON) -c 'import ensurepip' 2>/dev/null; then \
 	  $(PYTHON) -m venv $(VENV); \
 	else \
-	  $(PYTHON) -m venv --without-pip $(VENV) && $(PYTHON) -m pip --python $(BIN)/python install -q pip; \
+	  $(PYTHON) -m venv --without-pip $(VENV) && $(PYTHON) -m pip --python $(BIN)/python install -q --no-cache-dir pip; \
 	fi
 
 $(VENV)/.installed: pyproject.toml setup.cfg | $(BIN)/python
-	$(BIN)/python -m pip install -q -e '.[uvloop]'
+	$(BIN)/python $(PIP) -e '.[uvloop]'
 	@touch $@
 
 $(VENV)/.installed-dev: pyproject.toml setup.cfg | $(BIN)/python
-	$(BIN)/python -m pip install -q -e '.[dev,uvloop]'
+	@echo '== installing zmesh and the tools of its tests into $(VENV)'
+	@$(BIN)/python $(PIP) -e '.[dev,uvloop]'
 	@touch $@ $(VENV)/.installed
 
 # The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and
@@ -56,6 +62,7 @@ system-packages:
 	command -v fish >/dev/null || missing+=(fish); \
 	if [ $${#missing[@]} -gt 0 ]; then \
 	  if [ "$$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then \
+	    echo "== installing on this machine, with apt-get: $${missing[*]}"; \
 	    apt-get update -qq && \
 	    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$${missing[@]}" >/dev/null; \
 	  else \
@@ -66,13 +73,15 @@ system-packages:
 # The tests ask real servers, which are unpacked below build/ and not installed.
 .PHONY: servers
 servers: $(VENV)/.installed-dev
+	@echo '== unpacking etcd, Consul and Prometheus into build/rivals, unless this machine has them'
 	@$(BIN)/python perf/_servers.py >/dev/null
 
 # Many users have a newer Python than the tests, and one of conda-forge's, which lacks some names of Linux's.
 NEWER := build/newer-python
 $(NEWER)/.installed: pyproject.toml
+	@echo '== installing Python 3.14 into $(NEWER), with micromamba'
 	@if command -v micromamba >/dev/null && micromamba create -y -q -p $(NEWER) -c conda-forge python=3.14 pip >/dev/null && \
-	  $(NEWER)/bin/python -m pip install -q --root-user-action=ignore -e '.[uvloop]' pytest; then \
+	  $(NEWER)/bin/python $(PIP) --root-user-action=ignore -e '.[uvloop]' pytest; then \
 	  touch $@; \
 	else \
 	  echo "note: the test on a newer Python is skipped: micromamba has not installed one" >&2; \
@@ -89,17 +98,27 @@ check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/mypy -p tests.subjects
-	$(BIN)/lint-imports --no-cache
+	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/python docs/reference.py --check
 
-# What is downloaded for the tests comes side by side.
 .PHONY: test
-test:
+test: $(VENV)/.installed-dev
+	@$(BIN)/python -m tests.run quick
+
+.PHONY: test-all
+test-all: test test-rest
+
+# What `make test` leaves out. What these tests need is downloaded side by side.
+.PHONY: test-rest
+test-rest: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory system-packages & packages=$$!; \
-	$(MAKE) --no-print-directory $(NEWER)/.installed & newer=$$!; \
+	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
 	$(MAKE) --no-print-directory servers; wait $$packages; wait $$newer
-	.ci/tests $(BIN)/python $(TEST_SECONDS)
+	@$(BIN)/python -m tests.run rest
+
+.PHONY: mistakes
+mistakes: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.mistakes.plant
 
 .PHONY: bench
 bench: $(VENV)/.installed-dev

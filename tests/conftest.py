@@ -25,8 +25,9 @@ from hypothesis import HealthCheck, settings
 from zmq.utils import garbage
 
 from perf._servers import release_ports
+from tests.run import COMPUTING
 
-pytest_plugins = ["tests.namespaces"]
+pytest_plugins = ["tests.namespaces", "tests.strangers"]
 
 GRACE_S = 5.0
 POLL_S = 0.01
@@ -84,6 +85,29 @@ def _open_what_a_process_opens_once() -> None:
 _open_what_a_process_opens_once()
 _remember_contexts()
 _remember_abandoned_tasks()
+
+
+@pytest.hookimpl(tryfirst=True)  # before ``-m`` chooses
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.nodeid.removeprefix("tests/").partition("/")[0] in COMPUTING:
+            item.add_marker("computes")
+        if "namespaces" in item.fixturenames:
+            item.add_marker("system")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_report_to_serializable():
+    """Some tests log half of a surrogate pair, and a worker of pytest-xdist dies when it has to send one."""
+    return _encodable((yield))
+
+
+def _encodable(value):
+    if type(value) is str:
+        return value.encode(errors="backslashreplace").decode()
+    if type(value) is dict:
+        return {key: _encodable(each) for key, each in value.items()}
+    return type(value)(map(_encodable, value)) if type(value) in (list, tuple) else value
 
 
 def pytest_collection_finish() -> None:
