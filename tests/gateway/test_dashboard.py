@@ -21,6 +21,8 @@ from zmesh import Agent
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.security import Keystore
 
+pytestmark = pytest.mark.system
+
 ROOT: Final = Path(__file__).parents[2]
 STATIC: Final = ROOT / "zmesh/gateway/static"
 DASHBOARD: Final[dict[str, Any]] = json.loads((STATIC / "grafana.json").read_text(encoding="utf-8"))

@@ -18,6 +18,8 @@ from tests.tools.programs import run, start_node
 from zmesh.model import now_ms
 from zmesh.security import AuditEntry, AuditEvent, Keystore
 
+pytestmark = pytest.mark.system
+
 expect.set_options(timeout=PATIENCE_MS)
 
 

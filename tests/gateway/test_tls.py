@@ -229,6 +229,7 @@ def test_a_certificate_that_cannot_be_used_is_an_error_at_the_start(tmp_path: Pa
         CertificateFiles(files["whole"], tmp_path / "none.pem")
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_a_certificate_that_only_root_may_read_is_named(tmp_path: Path) -> None:
     """As those in /etc/letsencrypt/live."""

@@ -26,6 +26,8 @@ from zmesh import AgentMessage, AgentNetwork, Capability
 from zmesh.gateway import websocket
 from zmesh.gateway.server import ServerSettings, serving
 
+pytestmark = pytest.mark.system
+
 NODE = Path(playwright.__file__).parent / "driver" / "node"
 SCENARIO = Path(__file__).with_name("scenario.mjs")
 CHROMIUM_FLAGS = [

@@ -195,6 +195,7 @@ async def test_other_machines_countersign_and_notice_a_cut_off_end(tmp_path: Pat
 # -- when nothing can be written ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 @in_loop
 @pytest.mark.parametrize("rule", ["refuse", "go on"])
 async def test_the_policy_says_whether_work_goes_on_without_a_log(home: Path, rule: str) -> None:

@@ -246,6 +246,7 @@ def test_long_texts_are_cut(founder: Keystore) -> None:
     assert last.detail == "y" * (MAX_TEXT - 3) + "..."
 
 
+@pytest.mark.system
 def test_a_full_disk_is_told_and_nothing_is_lost_when_there_is_room_again(founder: Keystore) -> None:
     told: list[str] = []
     has_told = threading.Event()
@@ -276,6 +277,7 @@ def test_a_full_disk_is_told_and_nothing_is_lost_when_there_is_room_again(founde
         assert founder.check_audit().problem is None
 
 
+@pytest.mark.system
 def test_an_act_of_the_authority_is_done_though_it_cannot_be_written_and_that_is_logged(
     founder: Keystore, caplog: pytest.LogCaptureFixture
 ) -> None:

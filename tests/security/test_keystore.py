@@ -479,6 +479,7 @@ def test_a_file_open_to_others_is_refused(founder: Keystore, tmp_path: Path, pat
     assert f"run `chmod 600 {file}`" in text
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 @pytest.mark.parametrize("path", ["", "lab", "lab/mesh.msgpack", "lab/nodes/desk/identity.msgpack"])
 def test_a_file_of_another_user_is_refused(founder: Keystore, tmp_path: Path, path: str) -> None:
