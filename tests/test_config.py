@@ -7,6 +7,7 @@ import contextlib
 import math
 import pwd
 import sys
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -77,7 +78,7 @@ def test_a_setting_is_taken_as_people_give_it(name: str, given: object, taken: o
         ("advertise", ["10.0.0.5:1"], "advertise: host '10.0.0.5:1': leave out the port"),
         ("mdns", None, "mdns is None, and must be true or false"),
         ("zone", "a\nb", r"zone: 'a\\nb' must be printable"),
-        ("preset", "wam", "preset is 'wam', and must be one of local, lan, wan"),
+        ("preset", "wam", "preset is 'wam', and must be one of local, lan, wan, patient"),
         ("request_timeout_s", math.nan, "request_timeout_s is nan, and must be a positive number of seconds"),
         ("request_timeout_s", True, "request_timeout_s is True, and must be a positive number of seconds"),
         ("idle_link_s", -1, "idle_link_s is -1, and must be a positive number of seconds"),
@@ -388,6 +389,71 @@ def test_a_node_suspects_a_silent_one_after_the_time_in_its_preset(
         direct(simulation.world, silence(simulation))
     finally:
         simulation.close()
+
+
+def run_pair(preset: str, scenario: Callable[..., Awaitable[None]]) -> None:
+    """Run ``scenario(simulation, a)`` on the simulated node ``a``, when it knows that ``b`` publishes to "news"."""
+    simulation, done = Simulation(1), []
+
+    async def main(place: Place) -> None:
+        settings = PLAIN_SETTINGS | {"mesh": "simulated", "node_id": place.name, "home": "/simulated", "preset": preset}
+        async with AgentNetwork(NetworkConfig(**settings), place.planes) as network:
+            await network.registry.wait_for_nodes(2, 10.0)
+            if place.name == "b":
+                await (await network.register_agent(9)).publish("news", b"")
+            else:
+                await asyncio.sleep(3.0)
+                done.append(await scenario(simulation, network))
+            await asyncio.Event().wait()
+
+    try:
+        simulation.start("a", main)
+        simulation.start("b", main)
+        direct(simulation.world, simulation.until(lambda: done, 100.0, "the scenario has ended"))
+    finally:
+        simulation.close()
+
+
+async def seconds_until(simulation: Simulation, network: AgentNetwork, status: NodeStatus) -> float:
+    began = simulation.world.now
+    while not network.registry.nodes(status):  # noqa: ASYNC110  # simulated time
+        await asyncio.sleep(0.05)
+    return simulation.world.now - began
+
+
+def test_patient_node_suspects_a_silent_peer_after_20_s_and_gives_it_up_after_30_s() -> None:
+    async def scenario(simulation: Simulation, a: AgentNetwork) -> None:
+        with simulation.partition("b"):
+            assert await seconds_until(simulation, a, NodeStatus.INACTIVE) == pytest.approx(20.0, abs=0.5)
+            assert await seconds_until(simulation, a, NodeStatus.DISCONNECTED) == pytest.approx(10.0, abs=1.5)
+
+    run_pair("patient", scenario)
+
+
+def test_patient_node_notices_a_killed_process_at_once() -> None:
+    async def scenario(simulation: Simulation, a: AgentNetwork) -> None:
+        simulation.host("b").kill()
+        assert await seconds_until(simulation, a, NodeStatus.DISCONNECTED) < 1.0
+
+    run_pair("patient", scenario)
+
+
+@pytest.mark.parametrize(("preset", "waited_s"), [("wan", 2.0), ("patient", 30.0)])
+def test_node_waits_for_a_stalled_peer_as_long_as_its_preset_says(preset: str, waited_s: float) -> None:
+    async def scenario(simulation: Simulation, a: AgentNetwork) -> None:
+        agent = await a.register_agent(7)
+        with simulation.paused("b"):
+            began = simulation.world.now
+            await agent.join_group("news")
+            assert simulation.world.now - began == pytest.approx(waited_s, abs=0.5)
+
+    run_pair(preset, scenario)
+
+
+@pytest.mark.parametrize("timings", [Timings(least_wait_s=-1.0), Timings(redial_interval_s=0.0)])
+def test_no_time_is_negative_and_only_the_least_wait_may_be_zero(timings: Timings) -> None:
+    with pytest.raises(ConfigurationError, match="must be a positive number of seconds"):
+        NetworkConfig(timings=timings)
 
 
 def test_the_membership_protocol_goes_by_the_preset_whose_timings_are_used() -> None:

@@ -1,7 +1,7 @@
 """``NetworkConfig``, the settings of one node.
 
-The rest of the file has the timings with their presets ``local``, ``lan`` and ``wan``, the parsers of addresses, and
-the settings that environment variables and files can hold.
+The rest of the file has the timings with their presets ``local``, ``lan``, ``wan`` and ``patient``, the parsers of
+addresses, and the settings that environment variables and files can hold.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ NAME_FORM = "1-63 of the letters A-Z and a-z, digits, '.', '_' and '-', and begi
 
 MAX_ZONE_CHARACTERS = 256
 
-PresetName = Literal["local", "lan", "wan"]
+PresetName = Literal["local", "lan", "wan", "patient"]
 
 
 T = TypeVar("T")
@@ -79,7 +79,7 @@ class NetworkConfig:
     tls: bool = _unless_set(True)  # use TLS with nodes of other machines that do the same; otherwise ZeroMQ
     zone: str = _unless_set("")  # the node's location, in your own words: nodes with the same zone are near each other
     client: bool = False  # a short-lived node: it stores nothing for others, and they do not rely on it
-    preset: PresetName = field(default=_unless_set("lan"))  # "local", "lan" or "wan": see ``Timings``
+    preset: PresetName = field(default=_unless_set("lan"))  # "local", "lan", "wan" or "patient": see ``Timings``
     timings: Timings | None = None  # replaces the timings of the preset
     window_bytes: int = 4 * MIB  # how much each peer may send before this node has handled earlier messages
     max_message_bytes: int = 64 * MIB  # use the same on all nodes: a larger message ends the session with its sender
@@ -206,11 +206,16 @@ class Timings(Struct, frozen=True):
     resume_window_s: float = 30.0  # how long a silent peer's session is kept; then its messages are reported lost
     redial_interval_s: float = 2.0  # between connection attempts to an address that does not answer
     redial_interval_max_s: float = 30.0  # the pause between attempts doubles up to this
+    # The least time that a node waits for an answer from a peer or server before it goes on without it. With 0, each
+    # wait has its own limit, mostly of 1 to 5 s.
+    least_wait_s: float = 0.0
 
 
 def _check_timings(timings: Timings) -> None:
     for name in timings.__struct_fields__:
         seconds = getattr(timings, name)
+        if name == "least_wait_s" and seconds == 0:
+            continue
         if not isinstance(seconds, int | float) or not 0 < seconds < math.inf:
             raise ConfigurationError(f"timings: {name} is {seconds!r}, and must be {ValueKind.SECONDS.value}")
     if not timings.heartbeat_interval_s * 2 <= timings.suspect_after_s < timings.dead_after_s:
@@ -277,6 +282,10 @@ PRESETS: dict[str, Preset] = {
             proposal_retry_s=5.0,
             reunion_interval_s=8.0,
         ),
+    ),
+    "patient": Preset(  # for machines that stall: CI, debuggers, overloaded hosts
+        Timings(suspect_after_s=20.0, dead_after_s=30.0, least_wait_s=30.0),
+        MembershipSettings(wide=HeartbeatTimings(1.0, 20.0, 30.0), frozen_after_s=30.0),
     ),
 }
 
@@ -790,7 +799,8 @@ COMMON_SETTINGS = (
     ),
     Setting(
         "preset",
-        "how soon a silent node counts as dead, the same on all nodes: wan for slow links (default: lan)",
+        "how soon a silent node counts as dead, the same on all nodes: wan for slow links, patient for machines that "
+        "stall (default: lan)",
         choices=tuple(PRESETS),
     ),
     Setting("json", "print one JSON object a line", ValueKind.SWITCH),

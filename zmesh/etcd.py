@@ -61,9 +61,11 @@ class Gateway:
     The header ``hasleader`` makes a member without a leader fail at once, because another member may have one.
     """
 
-    def __init__(self, address: EtcdAddress, clock: Callable[[], float], if_silent: str = "") -> None:
+    def __init__(
+        self, address: EtcdAddress, clock: Callable[[], float], if_silent: str = "", least_wait_s: float = 0.0
+    ) -> None:
         """``if_silent`` is appended to the errors of requests that may have taken effect."""
-        self._if_silent = if_silent
+        self._if_silent, self._least_wait_s = if_silent, least_wait_s
         self._address, self._clock, self._thread = address, clock, LoopThread(asyncio.get_running_loop())
         self._turn = 0
         self.token: str | None = None  # "": the cluster has no users
@@ -82,6 +84,10 @@ class Gateway:
         """The member to ask now. Raises the error of ``close``."""
         self._check_open()
         return self._address.endpoints[self._turn % len(self._address.endpoints)]
+
+    @property
+    def _attempt_s(self) -> float:
+        return max(ATTEMPT_S, self._least_wait_s)
 
     def give_up(self, endpoint: str) -> None:
         """Switch to the next member, unless another request has already done so."""
@@ -103,7 +109,7 @@ class Gateway:
         reasons: Reasons = {}
         try:
             async with asyncio.timeout(timeout_s), self._slots:
-                return await self._ask_all(path, question, min(ATTEMPT_S, timeout_s / 2), reasons)
+                return await self._ask_all(path, question, min(self._attempt_s, timeout_s / 2), reasons)
         except TimeoutError:
             raise MinorityPartition(f"etcd did not answer in time: {_said(reasons)}{self._if_silent}") from None
 
@@ -140,7 +146,7 @@ class Gateway:
         if now - self._leaderless_at > FORGET_S:
             self._leaderless_since = now
         self._leaderless_at = now
-        if now - self._leaderless_since > ELECTION_S:
+        if now - self._leaderless_since > max(ELECTION_S, self._least_wait_s):
             raise MinorityPartition(
                 f"etcd has had no leader for a long time: start its missing members ({_said(reasons)}){self._if_silent}"
             )
@@ -251,7 +257,7 @@ class Gateway:
         """Yield the lines of a member's stream. Raises ``MemberUnavailable`` when the stream breaks or ends."""
         rest, response = b"", None
         try:
-            async with asyncio.timeout(ATTEMPT_S):
+            async with asyncio.timeout(self._attempt_s):
                 token = await self._token_from(endpoint)
                 response = await self._post(endpoint, path, encode(question), token)
             async with response:
@@ -298,7 +304,7 @@ class Gateway:
         if self._clock() - self._heard_at.get(endpoint, 0.0) <= QUIET_S:
             return
         try:
-            await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), ATTEMPT_S)
+            await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)
         except NetworkError:
             return  # a refusal shows that the member is alive
 

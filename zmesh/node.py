@@ -125,6 +125,7 @@ class Node:
             lambda: self._identity, verifier, self.registry.certificate_of, self._wall_ms, self._revocation_of
         )
         self.plane = self._make_data_plane()
+        self._join_wait_s = self.plane.runtime.patient(JOIN_PATIENCE_S)
         self.auditor = Auditor(
             self.plane,
             self.registry,
@@ -137,7 +138,11 @@ class Node:
         self.audit_search = AuditSearch(self.plane, self.registry, credentials.audit, self._link_to)
         self._addresses: Sequence[str] = ()  # given to ``start``
         self.startup_peers = StartupPeers(
-            self.registry, self._count_expected, self.control.awaited, self.plane.runtime.clock
+            self.registry,
+            self._count_expected,
+            self.control.awaited,
+            self.plane.runtime.clock,
+            self.plane.runtime.least_wait_s,
         )
         self.durable = self._make_durable()
         self.shared = self._make_shared()
@@ -196,6 +201,7 @@ class Node:
             find=self.control.find,
             access=self.access,
             sealer=self.sealer,
+            least_wait_s=self.config.effective_timings.least_wait_s,
         )
 
     def _wall_ms(self) -> int:
@@ -290,6 +296,7 @@ class Node:
             invite=self.invite,
             update_pairing_port=self._update_pairing_port,
             report=self._report,
+            least_wait_s=self.plane.runtime.least_wait_s,
         )
 
     async def _update_pairing_port(self, port: int) -> None:
@@ -488,7 +495,7 @@ class Node:
     async def _meet_given(self) -> None:
         """Raises ``RequestTimeout``."""
         try:
-            await self.registry.wait_for_nodes(2, JOIN_PATIENCE_S)
+            await self.registry.wait_for_nodes(2, self._join_wait_s)
         except RequestTimeout:
             if not self.control.awaited():
                 raise
@@ -500,9 +507,9 @@ class Node:
         if not self.config.discover or self._search is None:
             return
         with suppress(TimeoutError, RequestTimeout):
-            async with asyncio.timeout(JOIN_PATIENCE_S):
+            async with asyncio.timeout(self._join_wait_s):
                 if await self._search.look():
-                    await self.registry.wait_for_nodes(2, JOIN_PATIENCE_S)
+                    await self.registry.wait_for_nodes(2, self._join_wait_s)
 
     async def _check_other_mesh(self, given: Sequence[str], *, allow_other_mesh: bool) -> None:
         found = await self.pairing.other_mesh_at(given)
@@ -521,7 +528,7 @@ class Node:
             return None
         self.control.dial([place], persistent=False)
         with suppress(TimeoutError):
-            async with asyncio.timeout(JOIN_PATIENCE_S):
+            async with asyncio.timeout(self._join_wait_s):
                 await self.pairing.refused_everywhere([address])
         found = await self.pairing.other_mesh_at([address])
         return None if found is None else found[1]
@@ -530,7 +537,7 @@ class Node:
         if not ANSWERS.isdisjoint(self.control.statistics().incidents):
             return  # a node answered and refused, and the user was told why
         places = ", ".join(given)
-        reason = f"no node has answered at {places} within {JOIN_PATIENCE_S:g} s; this node keeps trying"
+        reason = f"no node has answered at {places} within {self._join_wait_s:g} s; this node keeps trying"
         self._report(IncidentNotice("nobody_answered", reason, places, 1))
 
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
@@ -542,15 +549,16 @@ class Node:
         if self._renewing is not None:
             self._renewing.cancel()
             await asyncio.gather(self._renewing, return_exceptions=True)
-        await self.coordination.leave(DRAIN_TIMEOUT_S)
+        drain_s = self.plane.runtime.patient(DRAIN_TIMEOUT_S)
+        await self.coordination.leave(drain_s)
         await self.shared.step_down()
-        await self.durable.hand_over(DRAIN_TIMEOUT_S)
+        await self.durable.hand_over(drain_s)
         self.durable.stop_delivering()
         await self.plane.mailboxes.stop_handlers(leaving)  # their last writes still reach other nodes
         self.messenger.groups.trees.leave()
         await self.shared.leave()
         self.policy.leave()
-        left = await flushed(self.plane, self.registry, DRAIN_TIMEOUT_S)
+        left = await flushed(self.plane, self.registry, drain_s)
         if left:
             # Some records belong to no agent. Lost messages of agents are reported separately, each with its cause.
             logger.info("left the mesh with %d records that were not acknowledged", left)

@@ -48,8 +48,7 @@ def short_leases(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def patient_goodbyes(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (catalogs, consul):
-        monkeypatch.setattr(module, "GOODBYE_S", PATIENCE_S)
+    monkeypatch.setattr(catalogs, "GOODBYE_S", PATIENCE_S)
 
 
 @in_loop

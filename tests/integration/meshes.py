@@ -85,8 +85,9 @@ def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def config(home: Path, node_id: str | None, **settings: Any) -> NetworkConfig:
-    """A node that nobody outside of the test finds."""
-    return NetworkConfig(**({"home": home, "node_id": node_id, "listen": LOOPBACK, "mdns": False} | settings))
+    """A node that nobody outside of the test finds, and that takes no stall of this machine for a failure."""
+    usual = {"home": home, "node_id": node_id, "listen": LOOPBACK, "mdns": False, "preset": "patient"}
+    return NetworkConfig(**(usual | settings))
 
 
 class Mesh:

@@ -45,7 +45,7 @@ def environment(home: Path, more: Mapping[str, str] | None = None) -> dict[str, 
     """The variables of a process of this home: the project to import, and none of the developer's own settings."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMESH_")}
     on_loopback = {"ZMESH_LISTEN": "tcp://127.0.0.1:0", "ZMESH_MDNS": "0"}
-    ours = {"PYTHONPATH": str(ROOT), "ZMESH_HOME": str(home), "TERM": "xterm", **on_loopback}
+    ours = {"PYTHONPATH": str(ROOT), "ZMESH_HOME": str(home), "ZMESH_PRESET": "patient", "TERM": "xterm", **on_loopback}
     return inherited | ours | dict(more or {})
 
 

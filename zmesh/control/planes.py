@@ -141,6 +141,7 @@ class OpenZmqPlanes:
             uses_unix=config.unix_sockets,
             uses_tls=config.tls,
             tls_socket=self._tls_socket,
+            least_wait_s=config.effective_timings.least_wait_s,
         )
 
     def _make_control(self, notify: Callable[[ControlNotice], None]) -> ControlPlane:
@@ -234,6 +235,7 @@ class OpenZmqPlanes:
             failed=failed,
             is_alone=self._credentials.is_alone,
             nearby=nearby,
+            least_wait_s=self._config.effective_timings.least_wait_s,
         )
 
     def start_control(self, record: NodeRecord) -> None:

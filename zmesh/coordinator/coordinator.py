@@ -533,14 +533,15 @@ class Maintenance:
                 "program"
             )
         patience_ms = int(timeout_s * 1000)
+        wait_s = timeout_s + self._runtime.patient(ANSWER_S)
         try:
-            async with asyncio.timeout(timeout_s + ANSWER_S):
+            async with asyncio.timeout(wait_s):
                 report = await self._questions.ask(
                     self._link_to(node_id), lambda ticket: AskDrain(ticket, is_on, patience_ms)
                 )
         except TimeoutError:
             late = f", and may still do it: 'zmesh drain {node_id} --end' puts it back into service" if is_on else ""
-            raise RequestTimeout(f"node {node_id} did not answer within {timeout_s + ANSWER_S:g} s{late}") from None
+            raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None
         if report.refusal:
             raise Refused(report.refusal)
         left = {name: number for name, number in report.left.items() if name in Unfinished.__struct_fields__}
@@ -589,7 +590,7 @@ async def flushed(plane: DataPlane, registry: Registry, timeout_s: float) -> int
                     await link.acknowledged(link.next_record - 1)
     except (TimeoutError, NetworkError):
         pass  # the remaining records are counted below, and the links report them when they close
-    deadline = plane.runtime.clock() + min(timeout_s, CONNECTING_S)
+    deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.patient(CONNECTING_S))
     for link in links:  # else a peer would take for lost what a short program has received
         while link.owes_acknowledgement and not registry._is_gone(link.node_id) and plane.runtime.clock() < deadline:
             link.open()

@@ -124,7 +124,7 @@ class MeshPolicy:
 
     async def _ask(self, node_id: str) -> NodePolicy:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(self._runtime.patient(ANSWER_S)):
                 said = await self._questions.ask(self._link_to(node_id), AskPolicy)
         except (TimeoutError, NetworkError):
             return NodePolicy(node_id)

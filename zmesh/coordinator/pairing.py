@@ -272,10 +272,10 @@ class NearbyMesh(msgspec.Struct, frozen=True):
 ZMTP_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"CURVE".ljust(20, b"\0") + bytes(32)
 
 
-async def speaks_curve(host: str, port: int) -> bool:
+async def speaks_curve(host: str, port: int, timeout_s: float) -> bool:
     """Whether a node of any mesh may listen there. A proxy closes the connection if its server is not running."""
     try:
-        async with asyncio.timeout(GREETING_S):
+        async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(host, port)
             try:
                 writer.write(ZMTP_GREETING)
@@ -304,8 +304,10 @@ class Pairing:
         invite: Callable[[], str],
         update_pairing_port: Callable[[int], Awaitable[None]],
         report: Callable[[IncidentNotice], None],
+        least_wait_s: float = 0.0,
     ) -> None:
         self._greeting = greeting
+        self._greeting_s = max(GREETING_S, least_wait_s)
         self._given = given
         self._incarnation = incarnation
         self._listen_on = listen_on
@@ -391,9 +393,9 @@ class Pairing:
             host, port = parse_peer_address(address)
             door = port + PORTS_PER_NODE
             with contextlib.suppress(InvitationError):
-                greeting = await _greeting_of(host, door, GREETING_S)
+                greeting = await _greeting_of(host, door, self._greeting_s)
                 return address, NearbyMesh(greeting.mesh, greeting.mesh_id, greeting.node_id, (host,), door)
-            if await speaks_curve(host, port):
+            if await speaks_curve(host, port, self._greeting_s):
                 known = (mesh for mesh in self._nearby.values() if host in mesh.hosts)
                 return address, next(known, NearbyMesh("", "", "", (host,), 0))
         return None

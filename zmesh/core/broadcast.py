@@ -104,9 +104,15 @@ class PastTopic(Struct, frozen=True):
 class TopicPublisher:
     """Holds the published frames of a topic, and sends subscribers those that they miss."""
 
-    __slots__ = ("_held", "_is_listened_to", "_past", "_window", "held_bytes", "next_record", "subscribers")
+    __slots__ = ("_held", "_is_listened_to", "_lag_s", "_past", "_window", "held_bytes", "next_record", "subscribers")
 
-    def __init__(self, window_bytes: int, past: PastTopic = PastTopic()) -> None:  # noqa: B008  # it is frozen
+    def __init__(
+        self,
+        window_bytes: int,
+        past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
+        least_wait_s: float = 0.0,
+    ) -> None:
+        self._lag_s = max(LAG_LIMIT_S, least_wait_s)
         self._window = window_bytes
         self._held: deque[_HeldFrame] = deque()
         self.subscribers: dict[str, _Subscriber] = {}
@@ -219,7 +225,7 @@ class TopicPublisher:
         for node_id, subscriber in self.subscribers.items():
             if subscriber.position >= self.next_record:
                 continue
-            if not subscriber.lagging and now >= subscriber.progress_at + LAG_LIMIT_S:
+            if not subscriber.lagging and now >= subscriber.progress_at + self._lag_s:
                 subscriber.lagging = True
                 effects.append(SubscriberLagging(node_id))
             if now >= subscriber.tail_at:
@@ -234,7 +240,7 @@ class TopicPublisher:
 
     def next_deadline(self) -> float | None:
         waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
-        lag_ends = (s.progress_at + LAG_LIMIT_S for s in waiting if not s.lagging)
+        lag_ends = (s.progress_at + self._lag_s for s in waiting if not s.lagging)
         return min((*(s.tail_at for s in waiting), *lag_ends), default=None)
 
     def send_directly(self, data: bytes) -> tuple[PublisherEffect, ...]:

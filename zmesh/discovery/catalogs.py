@@ -53,7 +53,7 @@ class Catalog(Protocol):
     async def renew(self) -> bool:
         """Renew the entry. Returns False if the server has lost it."""
 
-    async def withdraw(self) -> None:
+    async def withdraw(self, timeout_s: float) -> None:
         """Remove the entry."""
 
     def listings(self) -> AsyncGenerator[Listing, None]:
@@ -82,11 +82,13 @@ class CatalogDiscovery:
         gone: Callable[[DiscoveredNode], None],
         nearby: Callable[[Announcement], None],
         failed: Callable[[str], None],
+        least_wait_s: float = 0.0,
     ) -> None:
         """``name`` is the catalog's address without secrets."""
         self._name, self._catalog, self._describe, self._failed = name, catalog, describe, failed
         self._announcements = AnnouncementTracker(own.mesh_id, own.node_id, name, found, nearby, gone)
         self._own = (own.mesh_id, own.node_id)
+        self._least_wait_s = least_wait_s
         self._registered: Announcement | None = None
         self._is_listed = False  # whether the last listing has this node
         self._writing = asyncio.Lock()
@@ -123,12 +125,13 @@ class CatalogDiscovery:
         if self._is_stopped:
             return
         self._is_stopped = True
+        wait_s = max(GOODBYE_S, self._least_wait_s)
         try:
             if self._staying is not None:
                 # Wait for a running request: a cancelled one may still take effect, and leave the entry behind.
-                async with asyncio.timeout(GOODBYE_S), self._writing:
+                async with asyncio.timeout(wait_s), self._writing:
                     self._staying.cancel()
-                    await self._catalog.withdraw()
+                    await self._catalog.withdraw(wait_s)
         except (NetworkError, TimeoutError) as error:
             logger.info("%s did not remove this node's entry, which expires by itself: %s", self._name, error)
         finally:
@@ -229,22 +232,24 @@ WATCH_RETRY_S: Final = 0.2
 class EtcdCatalog:
     """See ``Catalog``. Each node has a key with an ``Announcement`` in JSON, attached to a lease of its own."""
 
-    def __init__(self, address: EtcdAddress) -> None:
-        self._gateway = Gateway(address, asyncio.get_running_loop().time)
+    def __init__(self, address: EtcdAddress, least_wait_s: float = 0.0) -> None:
+        self._gateway = Gateway(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)
+        self._answer_s = max(ANSWER_S, least_wait_s)
         self._lease = 0
 
     async def register(self, own: Announcement) -> None:
-        self._lease = (await self._gateway.grant_lease(LEASE_S, ANSWER_S)).ID  # the previous lease ends without the key
+        # The previous lease ends without the key.
+        self._lease = (await self._gateway.grant_lease(LEASE_S, self._answer_s)).ID
         key = PREFIX + f"{own.mesh_id}/{own.node_id}".encode()
         question = PutRequest(key, msgspec.json.encode(own), self._lease)
-        await self._gateway.ask("/v3/kv/put", question, PutResponse, ANSWER_S)
+        await self._gateway.ask("/v3/kv/put", question, PutResponse, self._answer_s)
 
     async def renew(self) -> bool:
-        return bool(await self._gateway.renew_leases([self._lease], ANSWER_S))
+        return bool(await self._gateway.renew_leases([self._lease], self._answer_s))
 
-    async def withdraw(self) -> None:
+    async def withdraw(self, timeout_s: float) -> None:
         if self._lease:
-            await self._gateway.revoke_lease(self._lease, GOODBYE_S)
+            await self._gateway.revoke_lease(self._lease, timeout_s)
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
         """See ``Catalog``. Reads everything again after a broken connection, since the server may have lost its data.
@@ -253,7 +258,7 @@ class EtcdCatalog:
         """
         question = RangeRequest(PREFIX, end_of(PREFIX))
         while True:
-            found = await self._gateway.ask("/v3/kv/range", question, RangeResponse, ANSWER_S)
+            found = await self._gateway.ask("/v3/kv/range", question, RangeResponse, self._answer_s)
             listing = {item.key.decode(errors="replace"): seen for item in found.kvs if (seen := _announced(item))}
             yield listing
             endpoint = self._gateway.endpoint

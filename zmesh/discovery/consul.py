@@ -17,7 +17,7 @@ import msgspec
 
 from zmesh.config import ConsulAddress
 from zmesh.discovery.addresses import Announcement, instance_label
-from zmesh.discovery.catalogs import ANSWER_S, GOODBYE_S, LEASE_S, Listing
+from zmesh.discovery.catalogs import ANSWER_S, LEASE_S, Listing
 from zmesh.errors import NetworkError, PeerError, Refused
 from zmesh.etcd import MAX_SHOWN, OK, distrust, open_session
 
@@ -51,9 +51,10 @@ class _Instance(msgspec.Struct):
 class ConsulCatalog:
     """See ``Catalog``."""
 
-    def __init__(self, address: ConsulAddress) -> None:
+    def __init__(self, address: ConsulAddress, least_wait_s: float = 0.0) -> None:
         """Without a token in the address, the one in ``CONSUL_HTTP_TOKEN`` is used, as by Consul's own tools."""
         self._url = address.url
+        self._answer_s = max(ANSWER_S, least_wait_s)
         token = (
             address.token or os.environ.get("CONSUL_HTTP_TOKEN", "")
         ).strip()  # a token from a file ends with a line end
@@ -79,19 +80,19 @@ class ConsulCatalog:
             "Check": check,
         }
         query = {"replace-existing-checks": "true"}
-        await self._ask("PUT", "agent/service/register", ANSWER_S, query, msgspec.json.encode(service))
+        await self._ask("PUT", "agent/service/register", self._answer_s, query, msgspec.json.encode(service))
 
     async def renew(self) -> bool:
         try:
-            await self._ask("PUT", f"agent/check/pass/service:{self._id}", ANSWER_S)
+            await self._ask("PUT", f"agent/check/pass/service:{self._id}", self._answer_s)
         except _Unknown:
             return False
         return True
 
-    async def withdraw(self) -> None:
+    async def withdraw(self, timeout_s: float) -> None:
         if self._id:
             try:
-                await self._ask("PUT", f"agent/service/deregister/{self._id}", GOODBYE_S)
+                await self._ask("PUT", f"agent/service/deregister/{self._id}", timeout_s)
             except _Unknown:
                 return
 
@@ -103,7 +104,7 @@ class ConsulCatalog:
         index, last = 0, b""
         while True:
             query = {"passing": "true", "index": str(index), "wait": f"{WAIT_S:.0f}s"}
-            patience_s = WAIT_S * 17 / 16 + ANSWER_S if index else ANSWER_S
+            patience_s = WAIT_S * 17 / 16 + self._answer_s if index else self._answer_s
             headers, data = await self._ask("GET", f"health/service/{SERVICE}", patience_s, query)
             index = index_after(index, headers.get("X-Consul-Index", ""))
             if data != last:

@@ -130,6 +130,7 @@ class Discovery:
         failed: Callable[[str, str], None],
         is_alone: Callable[[], bool],
         nearby: Callable[[Announcement], None],
+        least_wait_s: float = 0.0,
     ) -> None:
         """``own`` is this node's announcement. With ``registers``, it is entered into the catalogs among ``discover``.
 
@@ -140,6 +141,7 @@ class Discovery:
         self._candidates = Candidates(dial, forget, members)
         self._hosts_changed, self._failed = hosts_changed, failed
         self._is_alone, self._nearby = is_alone, nearby
+        self._least_wait_s = least_wait_s
         self._tasks: list[asyncio.Task[None]] = []
         self._bootstrap = BootstrapDiscovery(
             addresses,
@@ -184,9 +186,9 @@ class Discovery:
         if isinstance(parsed, ConsulAddress):
             from zmesh.discovery.consul import ConsulCatalog
 
-            catalog = ConsulCatalog(parsed)
+            catalog = ConsulCatalog(parsed, self._least_wait_s)
         else:
-            catalog = EtcdCatalog(parsed)
+            catalog = EtcdCatalog(parsed, self._least_wait_s)
         return CatalogDiscovery(
             name,
             catalog,
@@ -196,6 +198,7 @@ class Discovery:
             gone=self._candidates.remove,
             nearby=self._nearby,
             failed=failed,
+            least_wait_s=self._least_wait_s,
         )
 
     async def start(self) -> None:

@@ -1159,7 +1159,7 @@ class Messenger:
         """Remember the node of an agent that sent a message here: the receiver may answer before heartbeats name it."""
         if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
             return
-        self._newcomers[agent_id] = node_id, self._runtime.clock() + NEWCOMER_S
+        self._newcomers[agent_id] = node_id, self._runtime.clock() + self._runtime.patient(NEWCOMER_S)
         if len(self._newcomers) > MAX_AGENTS:
             del self._newcomers[next(iter(self._newcomers))]
 

@@ -36,10 +36,11 @@ class DataPlane:
         find: Callable[[str], None],
         access: AccessControl | None = None,
         sealer: Sealer | None = None,
+        least_wait_s: float = 0.0,
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
         self.runtime = NodeRuntime(
-            loop, carrier, node_id, incarnation, window_bytes, max_message_bytes, incident, access, sealer
+            loop, carrier, node_id, incarnation, window_bytes, max_message_bytes, incident, access, sealer, least_wait_s
         )
         self.mailboxes = Mailboxes(self.runtime)
         self.requests = Requests(loop, self.runtime.statistics, self.runtime.clock)

@@ -60,7 +60,7 @@ class MessageGate:
         waiting = self._waiting.get(key)
         verdict = self._verdict(outbox, run) if waiting is None else None
         if verdict is None:
-            until = self._runtime.clock() + UNKNOWN_S
+            until = self._runtime.clock() + self._runtime.patient(UNKNOWN_S)
             self._waiting.setdefault(key, deque()).append(
                 _WaitingRun(until, outbox, run, first, timestamp, share, creditor, [])
             )

@@ -1125,7 +1125,7 @@ class Mailboxes(dict[int, Mailbox]):
     def policy_changed(self) -> None:
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
         now = self._runtime.clock()
-        self._judge_at, self._judge_until = now, now + UNKNOWN_S
+        self._judge_at, self._judge_until = now, now + self._runtime.patient(UNKNOWN_S)
         self._undecided = None
         self._judge_again(now)
 

@@ -31,10 +31,11 @@ class NodeRuntime:
         incident: Callable[[str, str, str], object],
         access: AccessControl | None = None,
         sealer: Sealer | None = None,
+        least_wait_s: float = 0.0,
     ) -> None:
         """``incident(kind, reason, source)`` informs the node's operator. Without ``access`` everything is allowed.
 
-        Without a ``sealer`` no sealed message can be sent or opened.
+        Without a ``sealer`` no sealed message can be sent or opened. ``least_wait_s`` is that of ``Timings``.
         """
         self.loop = loop
         self.carrier = carrier
@@ -45,6 +46,7 @@ class NodeRuntime:
         self.max_message_bytes = max_message_bytes
         self.access = access or AccessControl(node_id, EmptyDirectory(), lambda name, certificate: ())
         self.sealer = sealer
+        self.least_wait_s = least_wait_s
         self.statistics = Counters()
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
@@ -58,6 +60,10 @@ class NodeRuntime:
     def wall_ms(self) -> int:
         """The wall clock, in ms since the epoch."""
         return self.wall_ns() // 1_000_000
+
+    def patient(self, wait_s: float) -> float:
+        """How long to wait for an answer that usually gets ``wait_s``: longer if the timings ask for patience."""
+        return max(wait_s, self.least_wait_s)
 
     def renumber(self, incarnation: int) -> None:
         """Continue under a new incarnation, as if the node had been restarted."""

@@ -112,11 +112,12 @@ async def _own(plane: DataPlane, message_id: str) -> NodeAccount:
 
 
 async def _asked(plane: DataPlane, outbox_to: Callable[[str], Outbox], node_id: str, message_id: str) -> NodeAccount:
+    wait_s = plane.runtime.patient(ANSWER_S)
     try:
-        async with asyncio.timeout(ANSWER_S):
+        async with asyncio.timeout(wait_s):
             return _of_node(node_id, await plane.message_reports.ask(outbox_to(node_id), message_id))
     except TimeoutError:
-        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"did not answer within {ANSWER_S:g} s")
+        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"did not answer within {wait_s:g} s")
     except NetworkError as error:
         return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"could not be asked: {error}")
 

@@ -123,7 +123,7 @@ class Witness:
     async def _ask(self, node_id: str, question: Callable[[int], NodeNote]) -> list[bytes] | None:
         """The signed checkpoints that a node answers with, or None if it does not answer."""
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(self._runtime.patient(ANSWER_S)):
                 return (await self._questions.ask(self._link_to(node_id), question)).proofs
         except (TimeoutError, NetworkError):
             return None

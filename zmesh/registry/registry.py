@@ -868,6 +868,7 @@ class StartupPeers:
         count_expected: Callable[[], tuple[int, bool]],
         awaited: Callable[[], set[str]],
         clock: Callable[[], float],
+        least_wait_s: float = 0.0,
     ) -> None:
         """``count_expected`` returns how many other nodes there should be, and whether they run on this machine.
 
@@ -875,6 +876,7 @@ class StartupPeers:
         """
         self._registry, self._count_expected, self._awaited, self._clock = registry, count_expected, awaited, clock
         self._began_at = clock()
+        self._patient_until = self._began_at + max(PATIENCE_S, least_wait_s)
         self._expected, self._are_neighbours, self._count_at = 0, False, 0.0
         self._are_met = False
         self._told_at = 0.0
@@ -884,7 +886,7 @@ class StartupPeers:
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
         now = self._clock()
-        if not self._are_met and now >= self._began_at + PATIENCE_S:
+        if not self._are_met and now >= self._patient_until:
             self._are_met = True
         elif not self._are_met:
             if now >= self._count_at:  # again and again, since some may be about to leave
@@ -903,7 +905,7 @@ class StartupPeers:
         now = self._clock()
         if not self.are_met() or now < self._told_at:
             return False
-        if not self._told_at or now >= self._began_at + PATIENCE_S:
+        if not self._told_at or now >= self._patient_until:
             return True
         self._unreported = self._awaited() if self._unreported is None else self._unreported & self._awaited()
         return not self._unreported

@@ -80,9 +80,10 @@ class EtcdService:
         channel: Channel,
         clock: Callable[[], float],
         report: Callable[[str, str, str], object],
+        least_wait_s: float,
     ) -> None:
         """Raises ``ConfigurationError``."""
-        self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock)
+        self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s)
         self._report = report
         channel.listen(Service.RAFT, self._refuse)
         channel.listen(Service.STRONG, self._refuse)
@@ -118,9 +119,11 @@ class EtcdService:
 class EtcdStore(StrongStore):
     """The ``StrongStore`` in etcd. All methods raise ``Refused`` if etcd does not permit the access."""
 
-    def __init__(self, address: EtcdAddress, mesh_id: str, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, address: EtcdAddress, mesh_id: str, clock: Callable[[], float], least_wait_s: float = 0.0
+    ) -> None:
         super().__init__(clock)
-        self.gateway = Gateway(address, clock, "; whether a change was made is unknown")
+        self.gateway = Gateway(address, clock, "; whether a change was made is unknown", least_wait_s)
         self._keys = KeySpace(mesh_id)
         self.session: Session | None = None
         self._opening = asyncio.Lock()

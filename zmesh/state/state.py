@@ -465,7 +465,9 @@ class StateHost:
             from zmesh.state.etcd import EtcdService  # it needs aiohttp, which may be missing
 
             clock = self._runtime.carrier.lease_clock
-            return EtcdService(config.strong, credentials.identity.mesh_id, self.channel, clock, report)
+            return EtcdService(
+                config.strong, credentials.identity.mesh_id, self.channel, clock, report, self._runtime.least_wait_s
+            )
         storage, own = credentials.state, self._runtime.node_id
         settings = MemberSettings(
             own,
@@ -486,6 +488,7 @@ class StateHost:
             report,
             peers.are_met,
             self._runtime.access,
+            self._runtime.least_wait_s,
         )
 
     # -- causal history, sent ahead of messages ------------------------------------------------------------------------
@@ -533,7 +536,7 @@ class StateHost:
 
     async def step_down(self) -> None:
         """Let other nodes hold the shared state that this one holds. This node can still read and write it."""
-        await self.weak.epochs.step_down()
+        await self.weak.epochs.step_down(self._runtime.least_wait_s)
         await self.weak.epochs.close()
         await self.strong.leave()
 

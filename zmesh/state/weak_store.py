@@ -1114,7 +1114,7 @@ class EpochFollower:
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
-    async def step_down(self) -> None:
+    async def step_down(self, least_wait_s: float) -> None:
         """Wait until this node can leave without any shard losing the majority of its holders.
 
         Of several nodes that leave at the same time, each takes into account those that have announced it before.
@@ -1123,7 +1123,7 @@ class EpochFollower:
             return
         planner = EpochPlanner(EpochPlannerSettings())
         with suppress(NetworkError, TimeoutError):
-            async with asyncio.timeout(STEP_DOWN_S):
+            async with asyncio.timeout(max(STEP_DOWN_S, least_wait_s)):
                 note = Put(f"{LEAVING_PREFIX}{self._own}", str(self._incarnation_of(self._own)).encode())
                 await self._strong.transact(Txn((), (note,)), ANSWER_S)
                 while self._must_hand_over(self._leaving(await self._numbers(LEAVING_PREFIX))):

@@ -54,12 +54,14 @@ class PeerTransport:
         uses_unix: bool,
         uses_tls: bool,
         opened: dict[str, PeerTransport],
+        least_wait_s: float = 0.0,
     ) -> None:
         """``dealer`` creates the ZeroMQ transport. Its arguments are called when that is connected and disconnected.
 
         While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
         """
         self._opened = opened
+        self._least_wait_s = least_wait_s
         self._may_use_unix, self._may_use_tls = uses_unix, uses_tls
         self._loop = loop
         self._keys = keys
@@ -123,7 +125,7 @@ class PeerTransport:
         self._stop_timer()
         public_key, tls = self._address.curve_public, self._address.tls
         callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
-        patience_s = PATIENCE_S
+        patience_s = max(PATIENCE_S, self._least_wait_s)
         if self._may_use_unix:
             with suppress(OSError):  # no listener: the peer is on another machine, or belongs to another user
                 self._direct = UnixConnection(self._loop, self._keys, public_key, *callbacks)
@@ -255,6 +257,7 @@ class NodeCarrier:
         uses_unix: bool,
         uses_tls: bool,
         tls_socket: socket.socket | None = None,
+        least_wait_s: float = 0.0,
     ) -> None:
         """``plane_state`` records every node from which anything is received.
 
@@ -276,6 +279,7 @@ class NodeCarrier:
         self._uses_unix, self._uses_tls, self._tls_socket = uses_unix, uses_tls, tls_socket
         self._opened: dict[str, PeerTransport] = {}  # by fingerprint
         self._subscribers = UnixSubscribers()
+        self._least_wait_s = least_wait_s
 
     def connection_to(self, fingerprint: str) -> str:
         """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
@@ -293,6 +297,7 @@ class NodeCarrier:
             uses_unix=self._uses_unix,
             uses_tls=self._uses_tls,
             opened=self._opened,
+            least_wait_s=self._least_wait_s,
         )
 
     def new_inbound(self, receiver: FrameReceiver) -> NodeInbound:
@@ -317,7 +322,9 @@ class NodeCarrier:
         new_socket = partial(SubSocket, self._context, self._loop, self._keys, address, received, self._plane_state)
         if not self._uses_unix:
             return new_socket()
-        return ChosenSubscription(self._loop, self._keys, address, received, self._plane_state, new_socket)
+        return ChosenSubscription(
+            self._loop, self._keys, address, received, self._plane_state, new_socket, self._least_wait_s
+        )
 
 
 class NodeOutlet:
@@ -362,6 +369,7 @@ class ChosenSubscription:
         received: Callable[[bytes], None],
         plane_state: SharedPlaneState,
         new_socket: Callable[[], SubSocket],
+        least_wait_s: float = 0.0,
     ) -> None:
         """Raises ``NoMoreFiles``."""
         self._loop = loop
@@ -369,6 +377,7 @@ class ChosenSubscription:
         self._address = address
         self._received, self._heard = received, plane_state.keys
         self._new_socket = new_socket
+        self._patience_s = max(PATIENCE_S, least_wait_s)
         self._topics: dict[bytes, None] = {}
         self._unix: UnixConnection | None = None
         self._is_welcome = False  # whether the Unix socket has accepted this node
@@ -412,7 +421,7 @@ class ChosenSubscription:
         except OSError:
             self._try_again_later()
         else:
-            self._timer = self._loop.call_later(PATIENCE_S, self._use_socket_if_possible)
+            self._timer = self._loop.call_later(self._patience_s, self._use_socket_if_possible)
 
     def _try_again_later(self) -> None:
         self._timer = self._loop.call_later(self._retry_s, self._try_again)

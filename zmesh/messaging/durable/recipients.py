@@ -304,7 +304,7 @@ class Recipients:
         if not waits:
             return
         with suppress(TimeoutError):
-            async with asyncio.timeout(GROUP_TIMEOUT_S):
+            async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
                 for told in waits:
                     await told.wait()
         for told in waits:
@@ -357,7 +357,7 @@ class Recipients:
             asker.tell(MembersNote([one], is_last=False))
         taken = [self._links.link_to_node(asker.origin.node_id).notes_taken() for asker in askers]
         with suppress(TimeoutError):
-            async with asyncio.timeout(GROUP_TIMEOUT_S):
+            async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
                 await asyncio.gather(*taken, return_exceptions=True)
 
     def groups_of(self, agent: GroupMember) -> list[tuple[str, str]]:

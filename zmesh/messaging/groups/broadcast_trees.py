@@ -73,7 +73,7 @@ class BroadcastTrees:
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
         self._overlay = Overlay(runtime.node_id, self._rings, self._may_be_neighbour)
-        self._newcomers = Newcomers(runtime.access)
+        self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
         self._neighbours: dict[str, NeighbourLink] = {}
         self._own = OwnBroadcasts(runtime.window_bytes, progressed)
@@ -575,7 +575,7 @@ class NeighbourLink:
     def lags(self, now: float) -> bool:
         """Whether messages wait, and the neighbour has accepted none for too long."""
         is_waiting = self._is_busy and not self.is_held_back
-        return is_waiting and now - self._progress_at > LAG_LIMIT_S
+        return is_waiting and now - self._progress_at > self._runtime.patient(LAG_LIMIT_S)
 
     @property
     def has_room(self) -> bool:

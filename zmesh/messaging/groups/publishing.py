@@ -309,7 +309,9 @@ class Groups:
             self._is_announced = True
             self._announce_publisher()
         is_first = self._is_wide and not self._has_begun
-        await self.publisher.wait_for_subscribers(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
+        await self.publisher.wait_for_subscribers(
+            self._runtime.patient(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
+        )
         self._has_begun = True
 
     async def _open_topic(self, group: str | None) -> PublishedTopic:
@@ -370,8 +372,9 @@ class Groups:
         agent_id = agent.agent_id
         feeds = await self._subscribe(agent_id, checked_group(group), last)
         recalls = self.subscriptions.recalls
+        wait_s = self._runtime.patient(GROUP_TIMEOUT_S)
         try:
-            async with asyncio.timeout(GROUP_TIMEOUT_S):
+            async with asyncio.timeout(wait_s):
                 for feed in feeds:
                     await feed.answered.wait()
                 for recall in recalls.of(agent_id):
@@ -380,9 +383,7 @@ class Groups:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             waited_for += [recall.node_id for recall in recalls.of(agent_id)]
             late = ", ".join(dict.fromkeys(waited_for))
-            logger.warning(
-                "group %r: %s did not confirm within %g s; it is still being asked", group, late, GROUP_TIMEOUT_S
-            )
+            logger.warning("group %r: %s did not confirm within %g s; it is still being asked", group, late, wait_s)
 
     async def _subscribe(self, agent_id: int, group: str, last: int) -> list[TopicFeed]:
         """Subscribe to a group at all peers. Returns their feeds.
@@ -428,7 +429,7 @@ class Groups:
         told = self._unsubscribe(agent.agent_id, checked_group(group))
         links = self._links
         with suppress(TimeoutError):  # a peer that does not answer now gets the note later
-            async with asyncio.timeout(GROUP_TIMEOUT_S):
+            async with asyncio.timeout(self._runtime.patient(GROUP_TIMEOUT_S)):
                 await asyncio.gather(*(links.link_to_node(node).notes_taken() for node in told), return_exceptions=True)
 
     def _unsubscribe(self, agent_id: int, group: str) -> list[str]:
@@ -600,7 +601,7 @@ class PublishedTopic(SendQueue):
         """``behind`` collects the topics of which some subscriber may lack messages."""
         super().__init__(runtime.window_bytes)
         self.topic = topic
-        self.machine = TopicPublisher(runtime.window_bytes, past)
+        self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s)
         self.receipt_prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{topic[:-1].decode()}:"
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         self.retained: RetainedRecords | None = None  # for agents that join late

@@ -42,7 +42,6 @@ from zmesh.messaging.outbox import (
 )
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.model import MissedMessages
-from zmesh.security.access import AccessControl
 from zmesh.security.sealing import purpose_of_publication, sealed_purpose
 from zmesh.wire.data import (
     RETAINED,
@@ -119,7 +118,7 @@ class Subscriptions:
         self._members = members
         self._tree_position = tree_position
         self._hears_broadcasts = True  # by subscription; False if they come along trees
-        self._newcomers = Newcomers(runtime.access)
+        self._newcomers = Newcomers(runtime)
         self.recalls = Recalls(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
         self.unreported: dict[TopicFeed, None] = {}  # feeds whose publishers must be sent this node's position
@@ -469,7 +468,7 @@ class PeerSubscription:
         except OSError as error:  # no descriptors are left; the next tick tries again
             self._runtime.cannot_connect(self.node_id, error)
             return
-        self._groups_first_until = self._runtime.clock() + GROUPS_FIRST_S
+        self._groups_first_until = self._runtime.clock() + self._runtime.patient(GROUPS_FIRST_S)
         self._asked.clear()
         self._unanswered.clear()
         for topic in self.feeds:
@@ -814,15 +813,15 @@ UNKNOWN_S: Final = 5.0  # for the record of a publisher's node: heartbeats bring
 class Newcomers:
     """Publishers that are not known yet. Their frames count as lost, and are sent again once the record is here."""
 
-    def __init__(self, access: AccessControl) -> None:
-        self._access = access
+    def __init__(self, runtime: NodeRuntime) -> None:
+        self._access, self._wait_s = runtime.access, runtime.patient(UNKNOWN_S)
         self._until: dict[str, float] = {}  # by node
 
     def postpone(self, now: float, origin: Origin, runs: Iterable[TopicRun]) -> bool:
         """Whether to postpone messages, because it is not known yet whether their agents may publish."""
         node_id, group, may_publish = origin.node_id, origin.group, self._access.may_publish
         if any(may_publish(node_id, group, run.from_agent) is None for run in runs):
-            return now < self._until.setdefault(node_id, now + UNKNOWN_S)
+            return now < self._until.setdefault(node_id, now + self._wait_s)
         self._until.pop(node_id, None)
         return False
 

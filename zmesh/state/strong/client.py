@@ -79,11 +79,13 @@ class StrongClient(StrongStore):
         watches: WatchClient,
         exists: Callable[[], bool],
         check: Check = nothing_refused,
+        least_wait_s: float = 0.0,
     ) -> None:
         """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction."""
         super().__init__(clock)
         self._check = check
         self._exists = exists
+        self._least_wait_s = least_wait_s
         self._requests, self._watches = requests, watches
         self._session: _Session | None = None
         self._opening = asyncio.Lock()
@@ -201,7 +203,7 @@ class StrongClient(StrongStore):
             found[:] = [answer for answer in answers if answer is not None]
             return any(one.role == "leader" for one in found)
 
-        await _until(look, min(timeout_s, ELECTION_S))
+        await _until(look, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
         if not found:
             raise MinorityPartition(f"no member of the strong store answered within {timeout_s:g} s: start its nodes")
         return max(found, key=lambda one: (one.role == "leader", one.term, one.commit_index))
@@ -246,7 +248,7 @@ class StrongClient(StrongStore):
 
         if successor != before.leader:
             await self._ask(before.leader, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
-        if not await _until(has_taken_over, min(timeout_s, ELECTION_S)):
+        if not await _until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
             raise NetworkError(
                 f"{successor} has not taken over (leader: {now.leader or 'none'}): check {successor}, and try again"
             )
@@ -264,7 +266,7 @@ class StrongClient(StrongStore):
 
     async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
         try:
-            answer = await self._requests.ask(make, ANSWER_S, node_id)
+            answer = await self._requests.ask(make, max(ANSWER_S, self._least_wait_s), node_id)
         except MinorityPartition:
             return None
         return answer if isinstance(answer, GroupDescription) else None

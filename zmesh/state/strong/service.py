@@ -94,6 +94,7 @@ class StrongService:
         report: Callable[[str, str, str], object],
         has_met: Callable[[], bool],
         access: AccessControl,
+        least_wait_s: float,
     ) -> None:
         """``has_met`` returns whether this node has had time to meet the other nodes."""
         self.member: Member | None = None
@@ -102,6 +103,7 @@ class StrongService:
         self._announce, self._report, self._has_met = announce, report, has_met
         self._loop = asyncio.get_running_loop()
         self._began_at = clock()
+        self._least_wait_s = least_wait_s
         self._seen_at: dict[str, float] = {}  # the members that this node knows, and when each was last up
         self._members_before: list[str] = []  # the members that were up at the last review
         self._electorate: Sequence[str] = ()  # the voters that a member named, until a leader answers
@@ -116,7 +118,9 @@ class StrongService:
         self._server = StrongServer(clock)
         self._requests = GroupRequests(self._loop, clock, self._send, self.members, self._missing)
         self._watches = WatchClient(self._loop, self._send, self.members, self._guard.check)
-        self.client = StrongClient(lease_clock, self._requests, self._watches, self._exists, self._guard.check)
+        self.client = StrongClient(
+            lease_clock, self._requests, self._watches, self._exists, self._guard.check, least_wait_s
+        )
         channel.listen(Service.RAFT, self._receive_raft)
         channel.listen(Service.STRONG, self._receive_from)
         channel.on_lost.append(self._session_lost)
@@ -438,9 +442,10 @@ class StrongService:
         If the remaining voters would be no majority without this node, it gives up its vote before that.
         """
         if self.member is not None:
+            wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
-                async with asyncio.timeout(GIVE_UP_VOTE_S):
-                    await self._give_up_vote(self.member)
+                async with asyncio.timeout(wait_s):
+                    await self._give_up_vote(self.member, wait_s)
         await self._leave_group()
 
     async def _leave_group(self) -> None:
@@ -454,16 +459,16 @@ class StrongService:
         self.member = None
         await member.close()
 
-    async def _give_up_vote(self, member: Member) -> None:
+    async def _give_up_vote(self, member: Member, wait_s: float) -> None:
         """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
         voters = list(member.status().configuration.electorate)
         if self._own not in voters or not self.successors():
             return
         if len(voters) > 1:
-            await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", GIVE_UP_VOTE_S).put(b"", ttl_s=LEAVING_S)
+            await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", wait_s).put(b"", ttl_s=LEAVING_S)
         planner = VoterPlanner(VoterSettings(settle_s=0.0))
         while self._own in voters:
-            noted, _ = await self.client.items(LEAVING_PREFIX, GIVE_UP_VOTE_S)
+            noted, _ = await self.client.items(LEAVING_PREFIX, wait_s)
             leaving = [self._own, *(item.key.removeprefix(LEAVING_PREFIX) for item in noted)]
             staying = [name for name in self.successors() if name not in leaving]
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
@@ -474,7 +479,7 @@ class StrongService:
             elif self._file is not None and (leader := member.status().leader):
                 self._send(leader, MemberDamaged(self._file.group_id))  # the leader removes such a member at once
             await asyncio.sleep(GIVE_UP_STEP_S)
-            voters = [voter.node_id for voter in (await self.client.status(GIVE_UP_VOTE_S)).voters]
+            voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
 
     def successors(self) -> list[str]:
         """The nodes that could hold the store without this one."""
