@@ -85,7 +85,7 @@ async def test_nodes_of_earlier_versions_stay_and_are_named(tmp_path: Path, earl
         home.mkdir()
         join = ["--join", mesh["desk"].invite(), "--name", "old", "--listen", f"tcp://127.0.0.1:{node_port()}"]
         typed = [sys.executable, "-m", "zmesh.tools.node", "--json", *join]
-        with Program(typed, home=home, more={"PYTHONPATH": str(earlier_version)}) as old:
+        with Program(typed, home=home, more={"PYTHONPATH": str(earlier_version), "ZMESH_PRESET": "lan"}) as old:
             for node in mesh.nodes.values():
                 await node.registry.wait_for_nodes(3, PATIENCE_S)
             status = await mesh["desk"].apply_policy(FIRST, timeout_s=PATIENCE_S)

@@ -283,7 +283,7 @@ def node_of(version: Path, home: Path, *arguments: str) -> Program:
     home.mkdir()
     listen = ["--listen", f"tcp://127.0.0.1:{node_port()}"]
     typed = [sys.executable, "-m", "zmesh.tools.node", "--json", *listen, *arguments]
-    return Program(typed, home=home, more={"PYTHONPATH": str(version)})
+    return Program(typed, home=home, more={"PYTHONPATH": str(version), "ZMESH_PRESET": "lan"})
 
 
 async def answers(agent: zmesh.Agent, network: zmesh.AgentNetwork, name: str) -> bytes:
