@@ -27,7 +27,6 @@ from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Console, ExitCode, NoSuchMessage, Report, logging_to, output_lost, run_program
 from zmesh.tools.door_socket import silent_node
 from zmesh.tools.options import (
-    COMMANDS,
     GROUPS,
     ClientChoice,
     Command,
@@ -35,6 +34,7 @@ from zmesh.tools.options import (
     Reports,
     add_flags,
     choose,
+    listed_commands,
     local_addresses,
 )
 from zmesh.tools.terminal import StopRequest, cancelled, stop_on_signals
@@ -105,7 +105,7 @@ def shell_parser() -> Parser:
     )
     add_flags(parser, CLIENT_SETTINGS)  # these flags may also stand before the command
     groups: dict[str, Subparsers] = {"": parser.add_subparsers(dest="command", required=True, metavar="COMMAND")}
-    for command in COMMANDS.values():
+    for command in listed_commands().values():
         if not command.in_shell:
             continue
         group, _, name = command.name.rpartition(" ")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from zmesh.config import CLIENT_SETTINGS, NODE_SETTINGS, Setting, ValueKind
 from zmesh.tools.console import Report
-from zmesh.tools.options import COMMANDS, GROUPS, Argument, ClientChoice, disk_command, parse_as
+from zmesh.tools.options import GROUPS, Argument, ClientChoice, disk_command, listed_commands, parse_as
 
 SHELLS = ("bash", "zsh", "fish")
 
@@ -38,7 +38,7 @@ class Word(NamedTuple):
 def _words() -> Iterator[tuple[str, list[Word]]]:
     """For each start of a command line, the words that may follow."""
     yield "zmesh-node", _flags(NODE_SETTINGS)
-    commands = {name: each for name, each in COMMANDS.items() if each.in_shell}
+    commands = {name: each for name, each in listed_commands().items() if each.in_shell}
     inner: dict[str, list[Word]] = {group: [] for group in GROUPS}
     for name, command in commands.items():
         group, _, last = name.rpartition(" ")

@@ -43,6 +43,7 @@ from zmesh.tools.options import (
     add_flags,
     check_utf_8,
     choose,
+    listed_commands,
     local_addresses,
     network_command,
 )
@@ -401,7 +402,7 @@ async def leave_mesh(context: CommandContext) -> Reports:
     yield Report("quit", ["leaving the mesh"])
 
 
-_PROMPT_COMMANDS = {name: each for name, each in COMMANDS.items() if each.run is not None}
+_PROMPT_COMMANDS = {name: each for name, each in listed_commands().items() if each.run is not None}
 _PROMPT_GROUPS = {
     name: text for name, text in GROUPS.items() if any(key.startswith(f"{name} ") for key in _PROMPT_COMMANDS)
 }

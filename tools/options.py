@@ -379,7 +379,8 @@ def parse_as(parse: Callable[[str], T], wanted: str) -> Callable[[str], T]:
 seconds, whole_number = parse_as(positive, ValueKind.SECONDS.value), parse_as(count, ValueKind.COUNT.value)
 SWITCH = {"action": "store_true"}
 
-COMMANDS: dict[str, Command] = {}  # filled by ``zmesh.tools.commands``
+COMMANDS: dict[str, Command] = {}  # filled by the modules that have commands, in the order of their import
+_LISTED_MODULES = ("assistant", "completion", "commands", "doctor", "monitoring", "policy", "token", "audit")
 GROUPS = {
     "dead-letters": "list, replay or purge durable messages that a node's handlers could not process",
     "state": "read, write and watch what agents share",
@@ -391,6 +392,13 @@ GROUPS = {
 
 Run = TypeVar("Run", bound=Callable[..., Reports])
 OnDisk = TypeVar("OnDisk", bound=Callable[..., Iterable[Report] | None])
+
+
+def listed_commands() -> dict[str, Command]:
+    """``COMMANDS`` in the order in which they are shown, whichever module was imported first."""
+    places = {f"zmesh.tools.{name}": place for place, name in enumerate(_LISTED_MODULES)}
+    listed = sorted(COMMANDS.values(), key=lambda each: places.get((each.run or each.on_disk).__module__, len(places)))
+    return {each.name: each for each in listed}
 
 
 def network_command(
