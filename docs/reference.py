@@ -35,8 +35,8 @@ MIB: Final = 1024 * KIB
 
 LAZY: Final = ("zmesh", "zmesh.security")  # their names are in a module ``api``
 
-# What each page has, in the order in which one learns it. A name with a dot is that of a class that users get, and do
-# not import. Public names that are in no list stand at the end of their page.
+# What each page has, in the order in which one learns it. A name with a dot is that of a base class, which users do not
+# import. Public names that are in no list stand at the end of their page.
 TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "zmesh": {
         "A node of the mesh": "AgentNetwork NetworkConfig Timings run event_loop_name NetworkInfo Incident Statistics "
@@ -48,13 +48,12 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
         "Who is there": "Registry RegistryView RegistryEvent RegistryEventKind NodeInfo NodeStatus AgentNode RouteInfo",
         "What became of a message": "Explanation NodeAccount why_in_journal Loss LossCause",
         "Shared state": "State ConsistencyLevel zmesh.state.values.Shared Counter Flag Register MultiRegister "
-        "SharedSet SharedMap zmesh.state.values.Document Resolution DistributedState",
-        "Strong keys, locks and elections": "zmesh.state.strong.store.StrongValue zmesh.state.strong.store.Transaction "
-        "Fence zmesh.coordinator.coordination.Coordination MeshStatus MissingNode zmesh.state.strong.store.Lock "
-        "zmesh.state.strong.store.Election zmesh.state.strong.store.ElectedLeader "
-        "zmesh.coordinator.singletons.Singleton zmesh.coordinator.keyed.KeyedAgents "
-        "zmesh.coordinator.keyed.KeyedAgent StrongStatus StrongMember",
-        "Copies of a stopped node's files": "back_up_state restore_state back_up_strong_state restore_strong_state",
+        "SharedSet SharedMap Document Resolution DistributedState",
+        "Strong keys": "StrongValue KeyValue Transaction Fence StrongStatus StrongMember",
+        "Locks, elections and work done once": "Coordination MeshStatus MissingNode Holder Lock Election ElectedLeader "
+        "Singleton KeyedAgents KeyedAgent",
+        "Copies of a stopped node's files": "back_up_state restore_state back_up_strong_state restore_strong_state "
+        "JournalLoss",
     },
     "zmesh.errors": {
         "Errors": "NetworkError UsageError ConfigurationError AddressInUse KeystoreError InvitationError NotJoined "
@@ -64,7 +63,7 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "zmesh.patterns": {},  # by module, in the order of docs/patterns/README.md
     "zmesh.testing": {
-        "Programs in a simulation": "Simulation Place direct program",
+        "Programs in a simulation": "Simulation Place direct program CoroutineProcess",
         "A subject of your own, and its scenarios": "Subject Settings Draw Fault Scenario Outcome assert_holds "
         "run_trial shrink Shrunk draw_scenario names_of Begin",
         "Hosts and processes": "World Host Process Machine MachineProcess Stream Checker Clock Disk DiskFile "
@@ -78,16 +77,17 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "zmesh.gateway": {"The mesh by HTTP": "app Limits"},
     "zmesh.security": {
         "The keys of a machine": "Keystore StateFiles RunningNode IdentityLock Identity NodeKeys default_node_name "
-        "fingerprint_of RENEW_AHEAD_MS",
+        "fingerprint_of RENEW_AHEAD_MS StoredNode EncryptedFiles",
         "Letting machines in": "Authority parse_join_string Invitation parse_code make_request EnrolRequest "
-        "EnrolAnswer open_answer Enrolment",
+        "EnrolAnswer open_answer Enrolment IssuedCertificate",
         "Certificates and signatures": "Verifier VerifiedCertificate CertificateRefused RefusalReason StatementSigner "
-        "BroadcastSigner Unsealed",
+        "BroadcastSigner Unsealed WebAuthority",
         "Taking machines out, and sharing the authority": "Administration Outcome UnknownNode Ruling Standing "
-        "revocations key_label",
+        "revocations key_label Rulings AuthorityPart",
         "Who may do what": "read_policy Policy Party Grant Act ask_policy parse_sentence is_named PolicySentence "
-        "PolicyAnswer PolicyError PolicyProblem PolicyStatus NodePolicy Refusal",
-        "The audit log": "AuditFiles AuditEntry AuditEvent AuditVerdict AuditProblem acting_user note_at_once",
+        "PolicyAnswer PolicyError PolicyProblem PolicyStatus NodePolicy Refusal PolicyOrder Actor",
+        "The audit log": "AuditFiles AuditEntry AuditEvent AuditVerdict AuditProblem acting_user note_at_once "
+        "LogEnd LineBox",
         "Names of the first release": "BroadcastSeal Claim Enrolled NodeNotary",
     },
 }
@@ -95,14 +95,16 @@ PATTERNS_FIRST: Final = ("lazy_pirate", "shared_client", "paranoid_pirate", "pip
 
 # Classes that users do not make: how they are made is no part of the API.
 GIVEN: Final = (
-    "Agent Authority BlockingHandle BlockingService BroadcastSigner Clock Coordination Disk DiskFile Document Election "
-    "Host Identity IdentityLock JoinRequest KeyedAgents Listener Lock NamedListener Place Registry Shared "
-    "Singleton State StatementSigner StoppableHandle Stream StrongValue Transaction"
+    "Agent Authority BlockingHandle BlockingService BroadcastSigner Clock Coordination CoroutineProcess Disk DiskFile "
+    "Document Election Host Identity IdentityLock JoinRequest KeyedAgents LineBox Listener Lock NamedListener Place "
+    "Registry Rulings Shared Singleton State StatementSigner StoppableHandle Stream StrongValue Transaction "
+    "WebAuthority"
 )
 # Members without an underscore that other modules of zmesh use, and users do not.
 INTERNAL: Final[Mapping[str, str]] = {
     "Agent": "queues plain_route forget_routes forget_route",
     "Coordination": "rest leave resume unfinished",
+    "CoroutineProcess": "loop bury next_deadline",
     "DeadLetter": "message",
     "Disk": "fail_sometimes make_room sync",
     "DiskFile": "inode",
@@ -118,8 +120,10 @@ INTERNAL: Final[Mapping[str, str]] = {
     "is_offered queues_of members is_there distance_to forget_agents forget close "
     "has_met_nobody certificate_of agents_of",
     "Retention": "new_records",
+    "Rulings": "policy digest data objection evidence_against signed ruling_on next_number merge store note_members",
     "Simulation": "injector",
     "Statistics": "frozen",
+    "StoredNode": "identity",
     "Stream": "is_lasting drop",
     "Transaction": "commit is_current",
     "World": "queue next_order trace graveyard",
@@ -418,7 +422,7 @@ def _command_lines(command: Command, prefix: str) -> Iterator[str]:
 
 
 def _shell_commands() -> list[str]:
-    commands = [each for each in options.COMMANDS.values() if each.in_shell]
+    commands = [each for each in options.listed_commands().values() if each.in_shell]
     return ["```", *(line for each in commands for line in _command_lines(each, "zmesh ")), "```"]
 
 

@@ -12,13 +12,12 @@ import asyncio
 import sys
 
 import zmesh
-from zmesh.state.strong.store import StrongValue
 
 
 class Account:
     """Its balance is in the strong store, so it does not depend on the node that has the agent."""
 
-    def __init__(self, key: str, state: StrongValue) -> None:
+    def __init__(self, key: str, state: zmesh.StrongValue) -> None:
         self.key, self.state = key, state
         print(f"{key} is here")
 

@@ -21,7 +21,7 @@ from zmesh.patterns.gap_detection import (
     NumberedSubscriber,
     Published,
 )
-from zmesh.patterns.ironhouse import Certificate, IronhouseDoor, Visitor
+from zmesh.patterns.ironhouse import Certificate, IronhouseDoor, RefusedConnection, Visitor
 from zmesh.patterns.last_value import AsyncLastValueCache, LastValueCache
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient
 from zmesh.patterns.machine import Pulse
@@ -39,10 +39,18 @@ from zmesh.patterns.paranoid_pirate import (
     Limits,
     ParanoidPirateQueue,
     ParanoidPirateWorker,
+    QueueStatistics,
 )
 from zmesh.patterns.peers import AsyncConnectedPeers, AsyncSubscriptions, ConnectedPeers, Subscriptions
 from zmesh.patterns.pipeline import AsyncPipeline, Pipeline
-from zmesh.patterns.proxy import AsyncPublicationProxy, AsyncRequestProxy, PublicationProxy, RequestProxy
+from zmesh.patterns.proxy import (
+    AsyncPublicationProxy,
+    AsyncRequestProxy,
+    PublicationCounters,
+    PublicationProxy,
+    RequestCounters,
+    RequestProxy,
+)
 from zmesh.patterns.shared_client import AsyncSharedClient, SharedClient
 from zmesh.patterns.suicidal_snail import (
     AsyncSnailPublisher,
@@ -114,10 +122,14 @@ __all__ = [
     "ParanoidPirateQueue",
     "ParanoidPirateWorker",
     "Pipeline",
+    "PublicationCounters",
     "PublicationProxy",
     "Published",
     "Pulse",
+    "QueueStatistics",
     "Refused",
+    "RefusedConnection",
+    "RequestCounters",
     "RequestProxy",
     "SharedClient",
     "SnailPublisher",

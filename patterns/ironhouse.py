@@ -156,8 +156,8 @@ def _write(file: Path, text: str, mode: int) -> None:
 class RefusedConnection(NamedTuple):
     """From which address somebody tried to connect, and with which public key; the key is empty without CURVE."""
 
-    address: str
-    public: bytes
+    address: str  # the peer's IP address
+    public: bytes  # the key that it has shown
 
 
 class Visitor(NamedTuple):

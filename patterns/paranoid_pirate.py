@@ -76,8 +76,8 @@ class QueueStatistics(NamedTuple):
 
     workers: int  # now
     waiting: int  # requests, now
-    replies: int
-    workers_lost: int
+    replies: int  # passed on to clients
+    workers_lost: int  # workers that fell silent
     requests_dropped: int  # expired, too many, or tried too often
     refused: int  # messages that break the protocol
 

@@ -43,7 +43,7 @@ WAITING_S: Final = 30.0
 class PublicationCounters(NamedTuple):
     """What has passed since the start."""
 
-    published: int
+    published: int  # messages from publishers
     subscriptions: int  # the first to each topic, and the ends of the last
 
 
@@ -99,8 +99,8 @@ class RequestCounters(NamedTuple):
     """How many requests wait now, and what has passed since the start."""
 
     waiting: int  # now
-    requests: int
-    answers: int
+    requests: int  # from clients
+    answers: int  # from workers
     dropped: int  # requests that waited too long or were too many, and answers whose client has gone
 
 

@@ -11,14 +11,13 @@ zmesh.run(main())
 """
 
 import gc
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from zmesh.moved import MovedModules
+from zmesh.moved import add_former_modules
 from zmesh.version import __version__ as __version__
 
-sys.meta_path.append(MovedModules())
+add_former_modules()
 
 if TYPE_CHECKING:
     from zmesh.api import *

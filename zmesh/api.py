@@ -1,9 +1,13 @@
 """The public names of ``zmesh``."""
 
 from zmesh.config import NetworkConfig, Timings
+from zmesh.coordinator.coordination import Coordination, Holder
 from zmesh.coordinator.coordinator import Unfinished
+from zmesh.coordinator.keyed import KeyedAgent, KeyedAgents
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
+from zmesh.coordinator.singletons import Singleton
 from zmesh.core.life import Loss, LossCause
+from zmesh.core.strong import KeyValue
 from zmesh.errors import (
     AddressInUse,
     AgentExists,
@@ -63,9 +67,19 @@ from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, RegistryEvent, RegistryEventKind, RegistryView
 from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
 from zmesh.state.state import State
-from zmesh.state.strong.store import Fence, StrongMember, StrongStatus
-from zmesh.state.values import Counter, Flag, MultiRegister, Register, Resolution, SharedMap, SharedSet
+from zmesh.state.strong.store import (
+    ElectedLeader,
+    Election,
+    Fence,
+    Lock,
+    StrongMember,
+    StrongStatus,
+    StrongValue,
+    Transaction,
+)
+from zmesh.state.values import Counter, Document, Flag, MultiRegister, Register, Resolution, SharedMap, SharedSet
 from zmesh.statistics import Durations, NodeActivity, Statistics
+from zmesh.storage.files import JournalLoss
 from zmesh.storage.messages import DeadLetter
 from zmesh.version import __version__
 from zmesh.wire.data import Progress
@@ -83,21 +97,31 @@ __all__ = [
     "ConcurrentWrites",
     "ConfigurationError",
     "ConsistencyLevel",
+    "Coordination",
     "Counter",
     "DeadLetter",
     "DistributedState",
+    "Document",
     "Durations",
+    "ElectedLeader",
+    "Election",
     "Explanation",
     "Fence",
     "Flag",
     "HandlerFailed",
     "HealthCheck",
+    "Holder",
     "Incident",
     "InternalError",
     "InvitationError",
     "JoinRequest",
     "JournalError",
+    "JournalLoss",
+    "KeyValue",
+    "KeyedAgent",
+    "KeyedAgents",
     "KeystoreError",
+    "Lock",
     "LockLost",
     "Loss",
     "LossCause",
@@ -141,13 +165,16 @@ __all__ = [
     "RouteInfo",
     "SharedMap",
     "SharedSet",
+    "Singleton",
     "State",
     "Statistics",
     "StoredDeadLetters",
     "Stream",
     "StrongMember",
     "StrongStatus",
+    "StrongValue",
     "Timings",
+    "Transaction",
     "Unfinished",
     "UnknownAgent",
     "UsageError",

@@ -161,6 +161,24 @@ class NetworkConfig:
             raise ConfigurationError(f"max_message_bytes={self.max_message_bytes} must lie between 1 and 1 GiB")
 
 
+_FIRST_FIELDS = (  # those of the first release
+    "mesh node_id home listen advertise bootstrap join mdns zone client preset timings window_bytes max_message_bytes "
+    "request_timeout_s handler_concurrency durable_limit_bytes durable_inbox_limit_bytes durable_attempts strong "
+    "idle_link_s"
+)
+
+
+def _unpickle(config: NetworkConfig, state: list[object]) -> None:
+    """A pickle has the values without their names, and fewer of them if the first release wrote it."""
+    values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
+    names = list(values) if len(state) == len(values) else _FIRST_FIELDS.split()
+    for name, value in (values | dict(zip(names, state, strict=True))).items():
+        object.__setattr__(config, name, value)
+
+
+NetworkConfig.__setstate__ = _unpickle  # type: ignore[attr-defined]  # before 3.11.4, dataclass replaces a method
+
+
 def _value_of_field(name: str, value: object, default: object) -> object:
     """Convert the value given for a field of ``NetworkConfig`` to the type that zmesh uses."""
     if name == "timings":

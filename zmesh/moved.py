@@ -1,56 +1,51 @@
-"""The former names of modules. A pickle names the module that defined its class, so these must still be found."""
+"""Where earlier releases defined public names. A pickle names that module, so it must still be found.
+
+A former module is an empty one that looks names up where they are today. It is put into ``sys.modules``, because
+Python asks no finder for ``a.b`` once ``a`` has turned from a package into a file.
+"""
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from importlib import import_module
-from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-# A released module, and the modules that have its names today.
-MOVED = {
-    "zmesh.coordinator.activity": ("zmesh.monitoring.activity",),
-    "zmesh.coordinator.audit_search": ("zmesh.monitoring.audit_search",),
-    "zmesh.coordinator.auditor": ("zmesh.monitoring.auditor",),
-    "zmesh.coordinator.witness": ("zmesh.monitoring.witness",),
-    "zmesh.loop": ("zmesh.process.loop",),
-    "zmesh.messaging.durable": ("zmesh.messaging.durable.messages",),
-    "zmesh.messaging.groups": ("zmesh.messaging.groups.publishing",),
-    "zmesh.ports": ("zmesh.statistics", "zmesh.incidents", "zmesh.interfaces"),
-    "zmesh.security.policy": ("zmesh.security.policy.rules",),
-    "zmesh.security.policy_file": ("zmesh.security.policy.file",),
-    "zmesh.security.policy_order": ("zmesh.security.policy.order",),
-    "zmesh.security.policy_sentences": ("zmesh.security.policy.sentences",),
+# By the module that has their names today: the former modules. Those below it are given by the rest of their name.
+FORMER_MODULES = {
+    "zmesh": "agent core.life.ledger core.strong.results durable durable.once durable.stored health info listing loop "
+    "maintenance options ports receipt retention routing runtime runtime.agents runtime.agents.deadlines "
+    "runtime.agents.handlers runtime.counters state.kinds state.stored state.strong.status state.versioned stream why "
+    "wire.exchange",
+    "zmesh.patterns": "binary_star.sockets black_box.sockets clone.sockets clone.wire espresso.sockets "
+    "freelance.sockets gap_detection.sockets gap_detection.wire ironhouse.certificate ironhouse.door "
+    "last_value.sockets lazy_pirate.sockets majordomo.sockets paranoid_pirate.sockets suicidal_snail.machine "
+    "suicidal_snail.sockets titanic.sockets transfer.client transfer.sockets workers workers.dispatcher workers.worker",
+    "zmesh.security": "zmesh.core.trust.certificate authority identity invitation naming nodes notary policy_file "
+    "policy_order policy_sentences seals verifier",
+    "zmesh.storage.messages": "zmesh.storage.inbox",
+    "zmesh.testing": "checkers clocks coroutines delays disk faults holding host process randomness shrink streams "
+    "trial",
+    "zmesh.testing.histories": "calls causality isolation linearizability models operation recording verdict",
 }
 
 
-def former_names(module: str) -> Callable[[str], object]:
-    """The ``__getattr__`` of a moved module, or of the package that has taken its name."""
+def former_names(module: str, home: str, only: str = "") -> Callable[[str], object]:
+    """The ``__getattr__`` by which a module finds its former names in their new home.
+
+    A package that has taken the name of a former module lists them in ``only``: it is asked for its submodules too,
+    while their home is still being imported.
+    """
 
     def find(name: str) -> object:
-        # Not dunder names, and not submodules: ``from package import submodule`` asks for the attribute first.
-        if not name.startswith("__") and not _is_submodule(module, name):
-            for home in map(import_module, MOVED[module]):
-                if hasattr(home, name):
-                    return getattr(home, name)
-        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        if name.startswith("__") or (only and name not in only.split()) or not hasattr(import_module(home), name):
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(home), name)
 
     return find
 
 
-def _is_submodule(package: str, name: str) -> bool:
-    from importlib.util import find_spec
-
-    return hasattr(sys.modules[package], "__path__") and find_spec(f"{package}.{name}") is not None
-
-
-class MovedModules:
-    """Finds and loads the modules of ``MOVED``. It stands last in ``sys.meta_path``, so real modules come first."""
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]  # importlib.abc loads slowly
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python make an ordinary module."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = former_names(module.__name__)
+def add_former_modules() -> None:
+    for home, names in FORMER_MODULES.items():
+        for name in names.split():
+            module = ModuleType(name if name.startswith("zmesh.") else f"{home}.{name}")
+            vars(module)["__getattr__"] = former_names(module.__name__, home)
+            sys.modules[module.__name__] = module

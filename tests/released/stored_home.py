@@ -1,8 +1,8 @@
 """A home directory with everything that a node keeps on its disk, as the first release wrote it.
 
-    python tests/released/stored_home.py DIRECTORY && tar -C DIRECTORY -cJf tests/released/home.tar.xz first
+    python tests/released/stored_home.py DIRECTORY && tar -C DIRECTORY -cJf first.tar.xz first
 
-was run with the first release. ``test_stored.py`` opens the archive.
+was run with the first release, in the folder of its commit. ``test_stored.py`` opens the archive.
 """
 
 from __future__ import annotations
@@ -18,11 +18,10 @@ MESH = "first"
 FAILING_AGENT, ABSENT_AGENT, REMOTE_AGENT = 8, 99, 7
 
 
-def config(home: Path, node_id: str) -> zmesh.NetworkConfig:
+def config(home: Path, node_id: str, preset: str = "lan") -> zmesh.NetworkConfig:
     """The node ``desk`` has all that is shared; ``lamp`` only receives a message."""
-    return zmesh.NetworkConfig(
-        mesh=MESH, node_id=node_id, home=home, listen="tcp://127.0.0.1:0", mdns=False, durable_attempts=1
-    )
+    settings = {"listen": "tcp://127.0.0.1:0", "mdns": False, "durable_attempts": 1, "preset": preset}
+    return zmesh.NetworkConfig(mesh=MESH, node_id=node_id, home=home, **settings)
 
 
 async def fail(message: zmesh.AgentMessage) -> None:

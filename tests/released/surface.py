@@ -1,22 +1,51 @@
-"""What zmesh offers to programs: public names, their members and parameters, and the programs' options.
+"""What zmesh offers to programs: public names with members and parameters, commands, variables and the gateway's API.
 
-    python tests/released/surface.py > tests/released/surface.json
+``test_surface.py`` compares today's with that of each release. To record a release, run this file on its source:
 
-was run on the released commit. ``test_surface.py`` compares.
+    mkdir SOURCE && git archive COMMIT zmesh patterns tools | tar -x -C SOURCE
+    PYTHONPATH=SOURCE python tests/released/surface.py > tests/released/COMMIT/surface.json
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
+import contextlib
 import enum
+import functools
 import importlib
 import inspect
 import json
+import re
 from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+from unittest import mock
 
+import msgspec
+
+import zmesh
 from zmesh.tools import cli, node
 
-PUBLIC = ("zmesh", "zmesh.errors", "zmesh.patterns", "zmesh.security", "zmesh.testing")
+RELEASES = [Path(__file__).with_name(commit) for commit in ("3bc55f2", "380d5272")]  # the oldest first
+PUBLIC = (
+    "zmesh",
+    "zmesh.errors",
+    "zmesh.gateway",
+    "zmesh.gateway.metrics",
+    "zmesh.patterns",
+    "zmesh.security",
+    "zmesh.testing",
+    "zmesh.testing.histories",
+    "zmesh.testing.plugin",
+)
+
+
+def public_names(module: ModuleType) -> list[str]:
+    """Its ``__all__``, or else the classes and functions that it defines. Only pytest calls the hooks of a plugin."""
+    own = [name for name, each in vars(module).items() if getattr(each, "__module__", "") == module.__name__]
+    offered = getattr(module, "__all__", None) or [name for name in own if not name.startswith("_")]
+    return sorted(name for name in offered if not name.startswith("pytest_"))
 
 
 def parameters(call: object) -> list[str] | None:
@@ -34,29 +63,29 @@ def _parameter(each: inspect.Parameter) -> str:
 
 
 def members(cls: type) -> Iterator[tuple[str, list[str] | None]]:
-    names = {name for name in dir(cls) if not name.startswith("_")}
+    """Not those of the standard library, which differ between versions of Python."""
+    names = set()
     for base in cls.__mro__:
-        names |= {name for name in getattr(base, "__annotations__", {}) if not name.startswith("_")}
-    for name in sorted(names - set(dir(BaseException if issubclass(cls, BaseException) else object))):
+        if base.__module__.startswith("zmesh"):
+            names |= {*vars(base), *inspect.get_annotations(base)}
+    for name in sorted(name for name in names if not name.startswith("_")):
         found = inspect.getattr_static(cls, name, None)
         is_method = isinstance(found, staticmethod | classmethod) or inspect.isfunction(found)
         yield name, parameters(getattr(cls, name)) if is_method else None
 
 
-def surface() -> dict[str, dict[str, object]]:
-    """By module and name: parameters of functions; of classes also the members and theirs."""
-    found: dict[str, dict[str, object]] = {}
-    for module_name in PUBLIC:
-        module = importlib.import_module(module_name)
-        found[module_name] = {}
-        for name in sorted(module.__all__):
-            offered = getattr(module, name)
-            if isinstance(offered, type):
-                new = None if issubclass(offered, enum.Enum) else parameters(offered)
-                found[module_name][name] = {"new": new, "members": dict(members(offered))}
-            else:
-                found[module_name][name] = parameters(offered)
-    return found
+def described(offered: object) -> object:
+    """The parameters of a function; of a class also the members and theirs, and what it is caught or used as."""
+    if not isinstance(offered, type):
+        return parameters(offered)
+    bases = [each.__name__ for each in offered.__mro__[1:-1] if each.__module__ in ("builtins", "zmesh.errors")]
+    new = None if issubclass(offered, enum.Enum) else parameters(offered)
+    return {"new": new, "members": dict(members(offered)), "bases": bases}
+
+
+def names(module_name: str) -> dict[str, object]:
+    module = importlib.import_module(module_name)
+    return {name: described(getattr(module, name)) for name in public_names(module)}
 
 
 class _Built(BaseException):
@@ -69,17 +98,20 @@ def _parse(self: argparse.ArgumentParser, *_: object) -> None:
 
 def options() -> dict[str, list[str]]:
     """By command: its options and arguments."""
-    original, argparse.ArgumentParser.parse_args = argparse.ArgumentParser.parse_args, _parse
-    found: dict[str, list[str]] = {}
-    try:
+    found = {}
+    with mock.patch.object(argparse.ArgumentParser, "parse_args", _parse):
         for name, program in (("zmesh", cli.main), ("zmesh-node", node.main)):
             try:
                 program([])
             except _Built as built:
                 found |= dict(_options(built.args[0], name))
-    finally:
-        argparse.ArgumentParser.parse_args = original
     return found
+
+
+def prompt() -> dict[str, list[str]]:
+    from zmesh.tools.node import help_lines
+
+    return {"zmesh-node": sorted(line.split()[0] for line in help_lines())}
 
 
 def _options(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple[str, list[str]]]:
@@ -91,5 +123,94 @@ def _options(parser: argparse.ArgumentParser, command: str) -> Iterator[tuple[st
                 yield from _options(below, f"{command} {name}")
 
 
+def variables() -> dict[str, list[str]]:
+    """By reader: the variables of the environment."""
+    from zmesh.config import CLIENT_SETTINGS, NODE_SETTINGS
+    from zmesh.storage.encryption import KEY_VARIABLE
+
+    return {
+        "zmesh": sorted(setting.variable for setting in CLIENT_SETTINGS),
+        "zmesh-node": sorted(setting.variable for setting in NODE_SETTINGS),
+        "encrypted files": [KEY_VARIABLE],
+    }
+
+
+def _fields(kind: object, mark: str = "") -> Iterator[str]:
+    """The fields of a structure by their names on the wire, and those of the structures in it."""
+    info = kind if isinstance(kind, msgspec.inspect.Type) else msgspec.inspect.type_info(kind)
+    for field in getattr(info, "fields", ()):
+        yield f"{mark}{field.encode_name}"
+        yield from _fields(field.type, f"{mark}{field.encode_name}.")
+    inner = [getattr(info, name) for name in ("type", "item_type", "value_type") if hasattr(info, name)]
+    for each in [*inner, *getattr(info, "types", ())]:
+        yield from _fields(each, mark)
+    if isinstance(info, msgspec.inspect.EnumType | msgspec.inspect.LiteralType):
+        values = getattr(info, "values", None) or [member.value for member in info.cls]
+        yield from (f"{mark.removesuffix('.')}={value}" for value in values)
+
+
+def _routes(routes: list[object]) -> Iterator[str]:
+    for route in routes:
+        if hasattr(route, "routes"):
+            yield from _routes(route.routes)
+        else:
+            yield from (f"{method} {route.path}" for method in sorted(getattr(route, "methods", ["WEBSOCKET"])))
+
+
+def routes() -> dict[str, list[str]]:
+    """By HTTP route: its parameters, and the status and the fields of its answer."""
+    from zmesh.gateway import app
+    from zmesh.gateway.operations import OPERATIONS
+
+    async def served() -> list[str]:
+        return list(_routes(app(zmesh.AgentNetwork(zmesh.NetworkConfig())).routes))
+
+    found = {route: [] for route in asyncio.run(served())}
+    for each in OPERATIONS:
+        answers = each.answer if isinstance(each.answer, dict) else {"answer": each.answer}
+        fields = [field for name, kind in answers.items() for field in _fields(kind, f"{name}: ")]
+        found[f"{each.method} {each.path}"] += [*_fields(each.terms), f"status {each.status}", *fields]
+    return found
+
+
+def operations() -> dict[str, list[str]]:
+    """By operation of the WebSocket: its fields."""
+    from zmesh.gateway import protocol
+
+    from_clients = protocol.FromClient.__args__
+    every = [each for name, each in vars(protocol).items() if re.fullmatch(r"[A-Z]\w+Op", name)]
+    from_gateway = [each for each in every if not each.__struct_config__.forbid_unknown_fields]
+    return {
+        "subprotocols": list(protocol.CODECS),
+        **{f"client: {each.__struct_config__.tag}": list(_fields(each)) for each in from_clients},
+        **{f"gateway: {each.__struct_config__.tag}": list(_fields(each)) for each in from_gateway},
+    }
+
+
+def loggers() -> dict[str, list[str]]:
+    package = Path(zmesh.__file__).parent
+    sources = [path for folder in ("", "patterns", "tools") for path in (package / folder).rglob("*.py")]
+    found = {name for path in sources for name in re.findall(r'getLogger\("(.+?)"\)', path.read_text("utf-8"))}
+    return {"zmesh": sorted(found)}
+
+
+LISTS = {each.__name__: each for each in (options, prompt, variables, routes, operations, loggers)}
+
+
+def surface() -> dict[str, object]:
+    found = {}
+    for part, read in ({name: functools.partial(names, name) for name in PUBLIC} | LISTS).items():
+        with contextlib.suppress(ImportError):  # an early release lacks this part
+            found[part] = read()
+    return found
+
+
+def _as_json(value: dict[str, object], depth: int) -> str:
+    """One line for each entry at this depth."""
+    if depth == 0:
+        return json.dumps(value)
+    return "{\n" + ",\n".join(f'"{key}": {_as_json(each, depth - 1)}' for key, each in value.items()) + "\n}"
+
+
 if __name__ == "__main__":
-    print(json.dumps({"names": surface(), "options": options()}, indent=1))
+    print(_as_json(surface(), 2))

@@ -1,18 +1,16 @@
-"""What the released version offered to programs is offered still, and everything offered is explained."""
+"""What the releases offered to programs is offered still, and everything offered is explained."""
 
 from __future__ import annotations
 
 import importlib
 import inspect
 import json
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from tests.released.surface import PUBLIC, options, surface
-
-RELEASED = json.loads(Path(__file__).with_name("surface.json").read_text(encoding="utf-8"))
+from tests.released.surface import LISTS, PUBLIC, RELEASES, names, public_names
 
 # Public classes had these for other modules of zmesh: they took or gave objects that no program could make.
 INTERNAL = {
@@ -26,6 +24,8 @@ INTERNAL = {
     "zmesh.Agent.new",
     "zmesh.State.new",
 }
+# Only the first release had these loggers.
+FORMER_LOGGERS = {f"zmesh.{name}" for name in ("coordinator", "health", "joining", "renewal", "routing", "whereabouts")}
 
 
 def _missing(what: str, released: Any, now: Any) -> list[str]:
@@ -46,42 +46,58 @@ def _missing(what: str, released: Any, now: Any) -> list[str]:
         elif parameter.endswith("=") and not names[name].endswith("="):
             found.append(f"{what}: {name} has no default")
     new = set(names) - {parameter.strip("*=") for parameter in released}
-    return found + [f"{what}: {name} is new and has no default" for name in new if names[name][-1] not in "=.s"]
+    return found + [f"{what}: {name} is new and has no default" for name in new if not _is_optional(names[name])]
+
+
+def _is_optional(parameter: str) -> bool:
+    return parameter.endswith("=") or "..." in parameter
+
+
+def _missing_of_class(what: str, released: Any, now: Any) -> list[str]:
+    missing = _missing(f"{what}.new", released["new"], now["new"])
+    missing += [f"{what} is no {base}" for base in released["bases"] if base not in now["bases"]]
+    for member, arguments in released["members"].items():
+        if member in now["members"]:
+            missing += _missing(f"{what}.{member}", arguments, now["members"][member])
+        elif f"{what}.{member}" not in INTERNAL:
+            missing.append(f"{what}.{member} has gone")
+    return missing
+
+
+def recorded(part: str) -> Iterator[tuple[str, str, Any]]:
+    """The entries of this part, each with its release."""
+    for release in RELEASES:
+        entries = json.loads((release / "surface.json").read_text(encoding="utf-8")).get(part, {})
+        assert entries or release != RELEASES[-1]
+        yield from ((release.name, name, entry) for name, entry in entries.items())
 
 
 @pytest.mark.parametrize("module", PUBLIC)
 def test_every_released_name_and_parameter_is_there(module: str) -> None:
-    now = surface()[module]
-    missing = []
-    for name, released in RELEASED["names"][module].items():
+    now, missing = names(module), []
+    for release, name, released in recorded(module):
         what = f"{module}.{name}"
-        if name not in now:
-            missing.append(f"{what} has gone")
-        elif isinstance(released, dict):
-            missing += _missing(f"{what}.new", released["new"], now[name]["new"])
-            for member, arguments in released["members"].items():
-                if f"{what}.{member}" in INTERNAL:
-                    continue
-                if member not in now[name]["members"]:
-                    missing.append(f"{what}.{member} has gone")
-                else:
-                    missing += _missing(f"{what}.{member}", arguments, now[name]["members"][member])
-        else:
-            missing += _missing(what, released, now[name])
+        compare = _missing_of_class if isinstance(released, dict) else _missing
+        found = compare(what, released, now[name]) if name in now else [f"{what} has gone"]
+        missing += [f"{release}: {each}" for each in found]
     assert missing == []
 
 
-def test_every_released_option_is_there() -> None:
-    now = options()
-    assert [
-        f"{name}: {word}" for name, words in RELEASED["options"].items() for word in words if word not in now[name]
-    ] == []
+@pytest.mark.parametrize("part", LISTS)
+def test_every_released_command_variable_route_and_operation_is_there(part: str) -> None:
+    now, missing = LISTS[part](), []
+    for release, name, words in recorded(part):
+        lacks = sorted(set(words) - set(now.get(name, ())) - FORMER_LOGGERS)
+        found = [f"has no {word}" for word in lacks] if name in now else ["has gone"]
+        missing += [f"{release}: {name} {each}" for each in found]
+    assert missing == []
 
 
 def test_missing_things_are_noticed() -> None:
     assert _missing("f", ["a", "b="], ["a", "b=", "c="]) == []
     assert _missing("f", ["a", "b="], ["b=", "a="]) == ["f: a is not at place 0", "f: b is not at place 1"]
     assert _missing("f", ["a", "*b="], ["a"]) == ["f has no b"]
+    assert _missing("f", ["a"], ["a", "*timeout_s"]) == ["f: timeout_s is new and has no default"]
     assert _missing("f", ["a="], ["a", "c"]) == ["f: a has no default", "f: c is new and has no default"]
 
 
@@ -89,7 +105,7 @@ def test_missing_things_are_noticed() -> None:
 def test_everything_offered_is_explained(module: str) -> None:
     offered = importlib.import_module(module)
     bare = [] if offered.__doc__ else [module]
-    for name in offered.__all__:
+    for name in public_names(offered):
         found = getattr(offered, name)
         if not isinstance(found, type) and not inspect.isfunction(found):
             continue

@@ -148,10 +148,10 @@ Command = Txn | GrantLease | RevokeLease | ExpireLeases | SessionCommand
 class KeyValue(Struct, array_like=True, frozen=True, gc=False):
     """A key's state after a transaction. In an event, version 0 means that the key was deleted."""
 
-    key: str
-    value: bytes
-    create_revision: Number
-    mod_revision: Number
+    key: str  # its name
+    value: bytes  # what it holds
+    create_revision: Number  # the store's revision at its creation
+    mod_revision: Number  # the store's revision at its last change
     version: Number  # 1 at its creation, one more with each put
     lease: Number  # 0: none
 

@@ -25,7 +25,7 @@ from zmesh.wire.limits import INLINE_BYTES
 
 logger = logging.getLogger("zmesh.handlers")
 Answer = bytes | None | AsyncIterator[bytes]
-Handler = Callable[[AgentMessage], "Awaitable[Answer] | Answer"]
+Handler = Callable[[AgentMessage], Awaitable[Answer] | Answer]
 Declared = TypeVar("Declared", bound=Callable[..., object])
 MARK: Final = "_zmesh_is_resumable"
 NOT_RESUMABLE: Final = "NotResumable"  # the error type of a FAILURE from a handler that cannot start at an offset

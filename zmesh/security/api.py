@@ -1,5 +1,6 @@
 """All public names of ``zmesh.security``."""
 
+from zmesh.core.membership.messages import AuthorityPart
 from zmesh.core.rulings import Ruling, Standing
 from zmesh.core.trust import CertificateRefused, RefusalReason
 from zmesh.security.access import NodePolicy, PolicyStatus, Refusal
@@ -10,6 +11,8 @@ from zmesh.security.audit import (
     AuditFiles,
     AuditFindings,
     AuditQuery,
+    LineBox,
+    LogEnd,
     acting_user,
     note_at_once,
 )
@@ -22,6 +25,7 @@ from zmesh.security.certificates import (
     EnrolRequest,
     Identity,
     Invitation,
+    IssuedCertificate,
     StatementSigner,
     VerifiedCertificate,
     Verifier,
@@ -29,24 +33,37 @@ from zmesh.security.certificates import (
     open_answer,
     parse_join_string,
 )
+from zmesh.security.encrypt import EncryptedFiles
 from zmesh.security.keys import NodeKeys, fingerprint_of
-from zmesh.security.keystore import RENEW_AHEAD_MS, IdentityLock, Keystore, RunningNode, StateFiles, default_node_name
+from zmesh.security.keystore import (
+    RENEW_AHEAD_MS,
+    Claim,
+    IdentityLock,
+    Keystore,
+    RunningNode,
+    StateFiles,
+    StoredNode,
+    default_node_name,
+)
 from zmesh.security.pairing import parse_code
 from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
-from zmesh.security.policy.rules import Act, Grant, Party, Policy
+from zmesh.security.policy.order import PolicyOrder
+from zmesh.security.policy.rules import Act, Actor, Grant, Party, Policy
 from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, is_named, parse_sentence
+from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Unsealed
+from zmesh.security.tls_certificates import WebAuthority
 from zmesh.security.tokens import Token, Tokens
 
 # Names of the first release.
 BroadcastSeal = BroadcastSigner
-Claim = IdentityLock
 Enrolled = Enrolment
 NodeNotary = StatementSigner
 
 __all__ = [
     "RENEW_AHEAD_MS",
     "Act",
+    "Actor",
     "Administration",
     "AuditEntry",
     "AuditEvent",
@@ -56,10 +73,12 @@ __all__ = [
     "AuditQuery",
     "AuditVerdict",
     "Authority",
+    "AuthorityPart",
     "BroadcastSeal",
     "BroadcastSigner",
     "CertificateRefused",
     "Claim",
+    "EncryptedFiles",
     "EnrolAnswer",
     "EnrolRequest",
     "Enrolled",
@@ -68,7 +87,10 @@ __all__ = [
     "Identity",
     "IdentityLock",
     "Invitation",
+    "IssuedCertificate",
     "Keystore",
+    "LineBox",
+    "LogEnd",
     "NodeKeys",
     "NodeNotary",
     "NodePolicy",
@@ -77,22 +99,26 @@ __all__ = [
     "Policy",
     "PolicyAnswer",
     "PolicyError",
+    "PolicyOrder",
     "PolicyProblem",
     "PolicySentence",
     "PolicyStatus",
     "Refusal",
     "RefusalReason",
     "Ruling",
+    "Rulings",
     "RunningNode",
     "Standing",
     "StateFiles",
     "StatementSigner",
+    "StoredNode",
     "Token",
     "Tokens",
     "UnknownNode",
     "Unsealed",
     "VerifiedCertificate",
     "Verifier",
+    "WebAuthority",
     "acting_user",
     "ask_policy",
     "default_node_name",

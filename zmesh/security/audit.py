@@ -154,9 +154,9 @@ def acting_user() -> str:
 class LogEnd(Struct, frozen=True):
     """The last entry of a log, which other nodes countersign."""
 
-    log: str
-    number: int
-    hash: str
+    log: str  # identifies the log
+    number: int  # of the entry
+    hash: str  # of the entry, which covers all before it
 
 
 class _Tail(Struct):

@@ -621,9 +621,9 @@ LOCK_TIMEOUT_S = 5.0  # a transaction takes milliseconds
 class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The keys for which a name was last certified. The name belongs to them."""
 
-    serial: int
+    serial: int  # the certificate's number
     holder: bytes  # ``holder_of`` those keys
-    not_after_ms: int
+    not_after_ms: int  # when the certificate expires, in milliseconds since 1970
 
 
 FREED: Final = IssuedCertificate(0, b"", 0)  # marks a name that the next machine that asks for it may have

@@ -35,10 +35,10 @@ from zmesh.storage.files import connect
 class EncryptedFiles(Struct, frozen=True):
     """The files that were encrypted. ``remaining`` has those that could not be, each with the reason."""
 
-    key_file: str
-    key_id: str
-    files: tuple[str, ...]
-    remaining: tuple[str, ...] = ()
+    key_file: str  # the path of the file with the key
+    key_id: str  # identifies the key without revealing it
+    files: tuple[str, ...]  # those that were encrypted
+    remaining: tuple[str, ...] = ()  # those that are still readable, each with the reason
 
 
 def encrypt_mesh(directory: Path) -> EncryptedFiles:

@@ -621,6 +621,9 @@ class IdentityLock:
                 lock.release()
 
 
+Claim = IdentityLock  # its name in the first release, and in the pickles of that
+
+
 def read_addresses(path: Path) -> tuple[str, ...]:
     """The addresses that ``IdentityLock.remember`` has stored in a file; none without one. Raises ``KeystoreError``."""
     data = read_private(path)
@@ -646,11 +649,12 @@ def next_incarnation(now_ms: int, last: int) -> int:
 class StoredNode(HoldsSecrets, Struct, frozen=True):
     """A node's keys and certificate chain, as they are stored."""
 
-    name: str
-    keys: NodeKeys
-    certificate: bytes
+    name: str  # the node's name
+    keys: NodeKeys  # its secret keys
+    certificate: bytes  # its certificate chain, encoded
 
     def identity(self, mesh: MeshFile) -> Identity:
+        """The node's identity in this mesh."""
         return Identity(
             node_id=self.name,
             mesh=mesh.name,

@@ -327,9 +327,9 @@ Cause = Literal[
 class JournalLoss(Struct, frozen=True):
     """Data that was damaged or had to be deleted. Losses are counted by cause. ``detail`` is for the user."""
 
-    cause: Cause
-    detail: str
-    count: int = 1
+    cause: Cause  # the kind of loss, such as "corrupt_message"
+    detail: str  # what was lost, as a sentence
+    count: int = 1  # how many were lost
 
 
 def keep_damaged(connection: sqlite3.Connection, origin: str, row: int, head: object, payload: object) -> JournalLoss:

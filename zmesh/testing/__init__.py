@@ -38,7 +38,7 @@ from zmesh.testing.scenario import (
     names_of,
     run_trial,
 )
-from zmesh.testing.simulation import Place, Simulation, direct, program
+from zmesh.testing.simulation import CoroutineProcess, Place, Simulation, direct, program
 from zmesh.testing.trials import Shrunk, assert_holds, shrink
 from zmesh.testing.world import (
     Checker,
@@ -61,6 +61,7 @@ __all__ = [
     "Checker",
     "Clock",
     "Conditions",
+    "CoroutineProcess",
     "Delay",
     "Disk",
     "DiskConditions",

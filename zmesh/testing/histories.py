@@ -40,6 +40,7 @@ __all__ = [
     "ReadList",
     "ReadVersion",
     "Receive",
+    "Recorded",
     "RegisterModel",
     "Release",
     "Send",

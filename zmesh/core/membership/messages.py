@@ -61,8 +61,8 @@ class StrongPart(enum.IntEnum):
 class AuthorityPart(enum.IntEnum):
     """Whether a node can certify others. This needs no proof: what the node signs proves itself."""
 
-    NONE = 0
-    SHARE = 1
+    NONE = 0  # cannot certify
+    SHARE = 1  # was given a share of the authority
     FOUNDING = 2  # has the founding key
 
 

@@ -2,4 +2,4 @@
 
 from zmesh.moved import former_names
 
-__getattr__ = former_names(__name__)
+__getattr__ = former_names(__name__, "zmesh", "Retention")

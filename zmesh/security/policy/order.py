@@ -23,12 +23,12 @@ MAX_NUMBER: Final = (1 << 63) - 1
 class PolicyOrder(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """An order of the authority to put a policy in force. The one with the greatest ``number`` counts."""
 
-    mesh_id: str
-    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+    mesh_id: str  # the mesh for which it holds
+    number: Annotated[int, Meta(ge=1, le=MAX_NUMBER)]  # grows with each order
     text: bytes  # of the file, as it was written; empty: everything is allowed again
     is_observed: bool  # nodes refuse nothing, and only count what they would refuse
     by: Annotated[str, Meta(max_length=95)]  # the node on which it was signed, for people
-    at_ms: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+    at_ms: Annotated[int, Meta(ge=0, le=MAX_NUMBER)]  # when it was signed, in milliseconds since 1970
 
 
 class SignedPolicy(Struct, frozen=True):

@@ -45,9 +45,9 @@ NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)  # granted to nodes alone, since 
 class Actor(Struct, frozen=True, cache_hash=True):
     """An agent on its node. ``capabilities`` are those that the node may offer, as found by ``Policy.actor``."""
 
-    node: str
-    roles: tuple[str, ...] = ()
-    capabilities: tuple[str, ...] = ()
+    node: str  # the node's name
+    roles: tuple[str, ...] = ()  # from the node's certificate
+    capabilities: tuple[str, ...] = ()  # of the agent
     party: str = ""  # for the policy's own examples: an arbitrary member of this party
 
 

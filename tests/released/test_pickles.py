@@ -1,0 +1,93 @@
+"""What a program pickled with a release is loaded today, wherever its class has moved."""
+
+from __future__ import annotations
+
+import importlib
+import io
+import lzma
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import zmesh
+from tests.released.pickles import contents
+from tests.released.surface import RELEASES
+
+
+def loaded(data: bytes):
+    return pickle.loads(data)  # noqa: S301 - written by pickles.py
+
+
+def pickled_by(release: Path):
+    return loaded(lzma.decompress((release / "pickles.xz").read_bytes()))
+
+
+def lost(was, now, what: str) -> list[str]:
+    """The fields that have gone or changed. A class may have new ones."""
+    if isinstance(was, dict) and isinstance(now, dict):
+        return [each for name in was for each in lost(was[name], now.get(name, "gone"), f"{what}.{name}")]
+    if isinstance(was, list) and isinstance(now, list) and len(was) == len(now):
+        return [each for pair in zip(was, now, strict=True) for each in lost(*pair, what)]
+    return [] if was == now else [f"{what} was {was!r}, and is {now!r}"]
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_every_public_class_and_function_is_found(release):
+    references = pickled_by(release)["references"]
+    assert len(references) > 200
+    for path, data in references.items():
+        module, _, name = path.partition(":")
+        assert loaded(data) is getattr(importlib.import_module(module), name), path
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def test_values_and_errors_have_their_contents(release):
+    values, problems = pickled_by(release)["values"], []
+    assert len(values) > 50
+    for kind, data, was in values:
+        try:
+            problems += lost(was, contents(loaded(data)), kind)
+        except Exception as error:  # noqa: BLE001 - all are listed
+            problems.append(f"{kind}: {error!r}")
+    assert problems == []
+
+
+@pytest.mark.slow
+def test_a_pickle_is_loaded_by_a_program_that_has_not_imported_zmesh():
+    """Each time zmesh is imported by the way: below a package that has gone, and below one that is a file now."""
+    references = pickled_by(RELEASES[0])["references"]
+    data = b"".join(references[name] for name in ("zmesh:resumable", "zmesh:Loss"))
+    program = (
+        "import pickle, sys\n"
+        "for _ in range(2):\n"
+        "    print(pickle.load(sys.stdin.buffer).__name__)\n"
+        "    [sys.modules.pop(name) for name in list(sys.modules) if name.startswith('zmesh')]"
+    )
+    told = subprocess.run([sys.executable, "-c", program], input=data, capture_output=True)
+    assert told.stdout.split() == [b"resumable", b"Loss"], told.stderr
+
+
+def test_former_modules_hide_no_file_and_each_is_needed():
+    former = {name for name, module in sys.modules.items() if name.startswith("zmesh.") and module.__spec__ is None}
+    paths = [Path(zmesh.__file__).parents[1].joinpath(*name.split(".")) for name in former]
+    assert [path for path in paths if (path / "__init__.py").exists() or path.with_suffix(".py").exists()] == []
+    asked = set()
+
+    class Noting(pickle.Unpickler):
+        def find_class(self, module, name):
+            asked.add(f"{module}.")
+            return super().find_class(module, name)
+
+    for pickled in map(pickled_by, RELEASES):
+        for data in [*pickled["references"].values(), *(data for _, data, _ in pickled["values"])]:
+            Noting(io.BytesIO(data)).load()
+    assert {name for name in former if not any(each.startswith(f"{name}.") for each in asked)} == set()
+
+
+@pytest.mark.parametrize("module", ["zmesh.ports", "zmesh.messaging.durable"])
+def test_a_former_module_has_no_other_names(module):
+    with pytest.raises(AttributeError, match=f"module '{module}' has no attribute 'Link'"):
+        _ = importlib.import_module(module).Link
