@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.gate import UNKNOWN_S
@@ -21,6 +23,9 @@ from zmesh.wire.data import Kind, RefusalNote, Run, decode_failure
 
 POLICY = read_policy(
     b"""
+when-audit-fails = "refuse"
+must-publish-sealed = ["alarms"]
+
 [hub]
 nodes = ["hub"]
 may.offer = ["plan"]
@@ -28,6 +33,7 @@ may.offer = ["plan"]
 [planners]
 capabilities = ["plan"]
 may.send-to = ["everyone"]
+may.publish-to = ["jobs", "alarms"]
 """
 )
 SHARE = 10
@@ -70,9 +76,9 @@ class Bench:
     def release(self, size: int) -> None:
         self.credit += size
 
-    async def receive(self, number: int, payload: bytes, *, from_agent: int = 5, kind: Kind = Kind.MESSAGE) -> int:
+    async def receive(self, number: int, *payloads: bytes, from_agent: int = 5, kind: Kind = Kind.MESSAGE) -> int:
         """Returns how many records hold credit. Frames come in loop callbacks, where handlers can be started."""
-        run = Run(kind, 1, from_agent, 1, 1, 0, [payload])
+        run = Run(kind, 1, from_agent, 1, 1, 0, list(payloads))
         held: asyncio.Future[int] = self.runtime.loop.create_future()
         self.runtime.loop.call_soon(
             lambda: held.set_result(self.dispatcher.deliver(self.outbox, run, number, 0, SHARE, self))
@@ -195,6 +201,7 @@ def test_a_node_that_speaks_for_anothers_agent_is_not_heard_with_or_without_a_po
         bench.now = UNKNOWN_S
         await bench.reviewed()
         assert bench.heard == [b"its own"]
+        assert bench.access.impostors == {("hub", 5): 1}
 
     run(steps)
 
@@ -206,5 +213,80 @@ def test_an_agent_that_has_moved_is_heard_once_its_old_node_has_said_so() -> Non
         bench.tell("phone")
         await bench.reviewed()
         assert bench.heard == [b"from its new node"]
+
+    run(steps)
+
+
+def queued(group):
+    """A message for a member of a queue of that group, without a key."""
+    return group + b"\0\0" + b"for " + group
+
+
+@pytest.mark.parametrize(
+    ("groups", "heard"),
+    [
+        ([b"jobs", b"jobs"], [b"for jobs"] * 2),
+        ([b"secrets"], []),
+        ([b"jobs", b"secrets"], []),
+        ([b"jobs", b"alarms"], []),  # which must be sealed
+    ],
+)
+def test_messages_of_a_queue_are_judged_by_all_their_groups_even_between_admitted_agents(groups, heard):
+    async def steps(bench):
+        bench.access.install(POLICY)
+        bench.tell("hub", AgentRecord(5, ("plan",)))
+        await bench.receive(1, b"direct")
+        assert await bench.receive(2, *map(queued, groups), kind=Kind.QUEUED) == 0
+        assert bench.heard == [b"direct", *heard]
+        assert bench.runtime.statistics.lost_refused == len(groups) - len(heard)
+
+    run(steps)
+
+
+def test_messages_of_a_queue_wait_for_the_record_of_their_publisher():
+    async def steps(bench):
+        bench.access.install(POLICY)
+        assert await bench.receive(1, queued(b"jobs"), queued(b"jobs"), kind=Kind.QUEUED) == 2
+        bench.now = UNKNOWN_S - 0.01
+        await bench.reviewed()
+        assert (bench.heard, bench.told, bench.credit) == ([], [], 0)
+        bench.tell("hub", AgentRecord(5, ("plan",)))
+        await bench.reviewed()
+        assert (bench.heard, bench.credit) == ([b"for jobs"] * 2, 2 * SHARE)
+
+    run(steps)
+
+
+def test_each_refused_message_of_a_run_is_counted():
+    async def steps(bench):
+        bench.access.install(POLICY)
+        bench.tell("hub", AgentRecord(5))
+        assert await bench.receive(1, b"1", b"2", b"3") == 0
+        assert [refusal.count for refusal in bench.access.refusals()] == [3]
+
+    run(steps)
+
+
+def test_only_the_messages_of_a_waiting_run_are_said_to_wait():
+    async def steps(bench):
+        bench.access.install(POLICY)
+        await bench.receive(2, b"2", b"3")
+        place_of = bench.dispatcher.delivery_status.place_of
+        assert [number for number in range(1, 5) if place_of(bench.outbox.origin, number)] == [2, 3]
+        assert place_of(Origin("phone", "phone:1:here:"), 2) == ""
+
+    run(steps)
+
+
+def test_a_node_without_its_audit_log_says_so_and_calls_nobody_an_impostor():
+    async def steps(bench):
+        bench.access.install(POLICY)
+        bench.tell("hub", AgentRecord(5, ("plan",)))
+        bench.access.note_audit(is_written=False)
+        assert await bench.receive(1, b"", kind=Kind.REQUEST) == 1
+        bench.now = UNKNOWN_S
+        await bench.reviewed()
+        assert "cannot write its audit log" in bench.told[0][1][1]
+        assert (bench.heard, bench.access.impostors) == ([], {})
 
     run(steps)

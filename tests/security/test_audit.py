@@ -6,16 +6,18 @@ import shutil
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 import zmesh
 from tests.security.makers import NOW, YEAR_MS, founded, small_disk
-from zmesh.errors import KeystoreError
-from zmesh.security import AuditEntry, AuditEvent, AuditFiles, AuditVerdict, IdentityLock, Keystore
-from zmesh.security.audit import MAX_TEXT, AuditLog, LogEnd
+from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.security import AuditEntry, AuditEvent, AuditFiles, AuditQuery, AuditVerdict, IdentityLock, Keystore
+from zmesh.security.audit import MAX_PENDING, MAX_TEXT, AuditLog, LogEnd
 from zmesh.security.audit_check import Checkpoint, countersign, read_checkpoint
 from zmesh.storage.journal import Journal
 from zmesh.storage.messages import MESSAGES_FILE
@@ -88,6 +90,30 @@ def test_a_hole_is_named(founder: Keystore) -> None:
     lines = lines_of(founder)
     replace_lines(founder, [*lines[:2], *lines[4:]])
     assert problem(founder.check_audit()) == (2, "entries 2 to 3 are missing")
+
+
+def test_a_file_of_another_log_does_not_continue_this_one(tmp_path):
+    keystores = [founded(tmp_path / name) for name in ("own", "other")]
+    for name in ("own", "other"):
+        files = AuditFiles(tmp_path / name / "lab", limit_bytes=40_000)
+        for _ in range(2):
+            files.append([entry(detail="x" * MAX_TEXT)] * 10)
+    own, other = (keystore.audit().segments()[-1] for keystore in keystores)
+    assert own.name == other.name
+    other.replace(own)
+    assert problem(keystores[0].check_audit()) == (
+        int(own.stem),
+        f"the file does not go on from entry {int(own.stem) - 1}",
+    )
+
+
+def test_a_damaged_entry_neither_hides_the_others_nor_ends_the_log(founder):
+    end = write(founder, 2)
+    replace_lines(founder, [*lines_of(founder)[:-1], b"{damaged\n"])
+    assert write(founder, 1).number == end.number + 1
+    damaged, later = founder.audit().entries(after=end.number - 1)
+    assert (damaged.number, damaged.outcome, later.who) == (end.number, "failed", "node0")
+    assert problem(founder.check_audit())[0] == end.number
 
 
 def test_a_missing_file_is_a_hole(tmp_path: Path) -> None:
@@ -173,6 +199,34 @@ def test_a_chain_that_was_made_anew_does_not_fit_the_countersignature(founder: K
     )
 
 
+def test_a_cut_off_last_entry_is_noticed_too(founder, claim):
+    remembered = signed(founder, claim(founder, "witness"), write(founder, 2))
+    replace_lines(founder, lines_of(founder)[:-1])  # the countersignature itself
+    verdict = founder.check_audit([remembered])
+    assert (verdict.problem, verdict.signed, verdict.signers) == (None, remembered.number, ("witness",))
+    replace_lines(founder, lines_of(founder)[:-1])
+    assert "the end is cut off" in problem(founder.check_audit([remembered]))[1]
+
+
+@pytest.mark.parametrize(
+    ("changed", "at_ms", "complaint"),
+    [
+        ({"node_id": "vault"}, NOW, "witness has signed for vault"),
+        ({"mesh_id": "0" * 32}, NOW, "witness has signed for witness"),
+        ({"signing_seed": bytes(32)}, NOW, "the signature of witness is false"),
+        ({}, NOW - YEAR_MS, "no valid certificate then"),
+        ({}, NOW + 20 * YEAR_MS, "no valid certificate then"),
+    ],
+)
+def test_a_false_countersignature_is_refused_and_spoils_the_log(founder, claim, changed, at_ms, complaint):
+    identity = claim(founder, "witness").identity
+    proof = countersign(replace(identity, **changed), "desk", write(founder, 1), at_ms)
+    with pytest.raises(ProtocolViolation, match=complaint):
+        read_checkpoint(proof, identity.mesh_id, identity.authority_public)
+    end = founder.audit().append([entry("witness", event=AuditEvent.COUNTERSIGNED, proof=proof)])
+    assert problem(founder.check_audit())[0] == end.number
+
+
 def test_a_cut_off_end_is_noticed_by_what_others_remember(founder: Keystore, claim: Claim) -> None:
     remembered = signed(founder, claim(founder, "witness"), write(founder, 6))
     replace_lines(founder, lines_of(founder)[:4])
@@ -241,9 +295,30 @@ def test_a_home_that_was_removed_does_not_come_back(founder: Keystore) -> None:
 
 
 def test_long_texts_are_cut(founder: Keystore) -> None:
-    end = founder.audit().append([entry(detail="y" * 10 * MAX_TEXT)])
+    long = "y" * (MAX_TEXT + 1)
+    end = founder.audit().append([entry(long, target=long, rule=long, detail=long)])
     (last,) = founder.audit().entries(after=end.number - 1)
-    assert last.detail == "y" * (MAX_TEXT - 3) + "..."
+    assert {last.who, last.target, last.rule, last.detail} == {"y" * (MAX_TEXT - 3) + "..."}
+
+
+def test_entries_wait_while_the_log_cannot_be_written_and_those_without_room_are_counted(tmp_path):
+    files, told, ends = AuditFiles(tmp_path / "lab"), SimpleQueue(), SimpleQueue()
+    log = AuditLog(files, told.put)
+    for _ in range(MAX_PENDING + 3):
+        log.note(entry())
+    log.call_with_end(ends.put)
+    log.start()
+    try:
+        assert "is gone" in told.get(timeout=30)
+        assert ends.empty()
+        (tmp_path / "lab").mkdir()
+        log.call_with_end(ends.put)  # which also makes it try again at once
+        assert (told.get(timeout=30), ends.get(timeout=30).number) == ("", MAX_PENDING + 1)
+        log.note(entry("later"))
+    finally:
+        log.close()
+    written = [(each.event, each.count) for each in files.entries(after=MAX_PENDING)]
+    assert (written, told.empty()) == ([(AuditEvent.LOST, 3), (AuditEvent.MEMBER_JOINED, 1)], True)
 
 
 @pytest.mark.system
@@ -328,3 +403,41 @@ def test_what_a_program_does_to_the_files_of_a_stopped_node_is_written(founder: 
         letters.purge()  # there are none, so this is no act
     found = [(each.event, each.node, each.target) for each in founder.audit().entries() if each.node == "desk"]
     assert found == [(AuditEvent.BACKUP_MADE, "desk", str(copy)), (AuditEvent.BACKUP_RESTORED, "desk", str(copy))]
+
+
+# -- reading -----------------------------------------------------------------------------------------------------------
+
+
+def test_entries_are_found_across_files(tmp_path):
+    files = AuditFiles(tmp_path, limit_bytes=40_000)
+    for _ in range(3):
+        files.append([*[entry(detail="x" * MAX_TEXT)] * 9, entry(event=AuditEvent.WITNESSED)])
+    assert len(files.segments()) == 3
+    for after in (9, 10, 11):
+        assert [each.number for each in files.entries(after)] == list(range(after + 1, 31))
+    assert [each.number for each in files.last(10)] == [19, *range(21, 30)]  # without countersignatures
+
+
+ENTRIES = [
+    entry("user ada", at_ms=1, event=AuditEvent.INVITATION_MADE, target="invitation 7"),
+    entry("lamp", at_ms=2, event=AuditEvent.INVITATION_USED, rule="invitation 7", outcome="allowed"),
+    entry("Lamp", at_ms=3, event=AuditEvent.REQUEST_REFUSED, target="ask map", outcome="refused"),
+    entry("lampshade", at_ms=4, event=AuditEvent.INCIDENT, detail="no map", outcome="failed"),
+    entry("clamp", at_ms=5, event=AuditEvent.COUNTERSIGNED),
+]
+
+
+@pytest.mark.parametrize(
+    ("query", "found"),
+    [
+        (AuditQuery(), [1, 2, 3, 4]),
+        (AuditQuery(is_complete=True), [1, 2, 3, 4, 5]),
+        (AuditQuery(("log",)), [5]),
+        (AuditQuery(refused=True), [3, 4]),
+        (AuditQuery(since_ms=3, until_ms=3), [3]),
+        (AuditQuery(("LAMP",), is_complete=True), [1, 2, 3]),  # with the invitation that let it in
+        (AuditQuery(("lamp", "map")), [3]),
+    ],
+)
+def test_a_query_selects_entries(query, found):
+    assert [each.at_ms for each in query.find(ENTRIES)] == found

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
+from nacl.signing import SigningKey
 
 from tests.security.makers import (
     ADDRESSES,
@@ -19,19 +21,22 @@ from tests.security.makers import (
     joined,
     verifier_of,
 )
+from zmesh.core.rulings import Standing
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
 from zmesh.security import (
     BroadcastSigner,
     CertificateRefused,
     Identity,
     Keystore,
+    PolicyError,
     UnknownNode,
     Verifier,
     key_label,
     revocations,
 )
 from zmesh.security.certificates import SHARE_LIFE_MS
-from zmesh.security.rulings import Rulings, read_ruling
+from zmesh.security.policy.order import PolicyOrder, sign_policy
+from zmesh.security.rulings import MAX_REFUSED, Rulings, encode_ruling, read_ruling, signed_part
 
 
 class Machines:
@@ -234,6 +239,37 @@ def test_rulings_of_another_mesh_do_not_count(machines: Machines, tmp_path: Path
         machines.tell(other, machines.desk)
 
 
+def signer(identity):
+    """Signs as a node does that takes itself for an authority."""
+    return lambda data: (SigningKey(identity.signing_seed).sign(data).signature, identity.certificate)
+
+
+def test_a_member_without_a_share_signs_neither_rulings_nor_policies(machines):
+    (ruling,) = machines.desk.administration().revoke("vault", {}, NOW).rulings
+    sign, rulings = signer(identity_of(machines.laptop)), machines.vault.rulings()
+    for data in (encode_ruling(ruling, *sign(signed_part(ruling))), sign_policy(order_of(machines), sign)):
+        with pytest.raises(ProtocolViolation, match="laptop has no share in the authority"):
+            rulings.merge([data], fail)
+    assert rulings.data() == ()
+
+
+def test_a_ruling_by_which_a_share_passes_itself_on_is_refused(machines):
+    given = machines.desk.administration().give_authority("laptop", machines.certificates(), NOW).rulings[0]
+    assert given.standing is Standing.AUTHORITY
+    machines.share()
+    again = encode_ruling(given, *machines.vault.authority().sign_ruling(signed_part(given)))
+    with pytest.raises(ProtocolViolation, match="cannot pass its share in the authority on"):
+        machines.laptop.rulings().merge([again], fail)
+
+
+@pytest.mark.parametrize(("false", "taken"), [(MAX_REFUSED - 1, 1), (MAX_REFUSED, 0)])
+def test_after_many_false_rulings_the_rest_of_a_message_is_ignored(machines, false, taken):
+    machines.desk.administration().revoke("laptop", {}, NOW)
+    refused = []
+    news = machines.vault.rulings().merge([*[b"false"] * false, *machines.desk.rulings().data()], refused.append)
+    assert (len(refused), len(news)) == (false, taken)
+
+
 def test_one_who_has_a_share_lets_machines_in_and_out_for_years(machines: Machines, tmp_path: Path) -> None:
     machines.share()
     lamp = joined(machines.vault, tmp_path / "lamp", "lamp")
@@ -346,3 +382,82 @@ def test_without_rulings_a_stolen_machine_is_accepted_for_a_year(
     assert accepts(machines.desk, laptop) == "revoked"
     monkeypatch.setattr(Rulings, "objection", lambda *_: None)
     assert accepts(machines.desk, laptop, NOW + YEAR_MS - DAY_MS) == ""
+
+
+def test_storing_keeps_what_another_process_has_stored_meanwhile(machines):
+    running = machines.desk.open_rulings()
+    machines.desk.administration().revoke("laptop", {}, NOW)
+    running.store()
+    assert [ruling.name for ruling in revocations(machines.desk.open_rulings())] == ["laptop"]
+
+
+# -- policies ----------------------------------------------------------------------------------------------------------
+
+OPEN = b'[everyone]\nmay.do = "everything"\n'
+
+
+def order_of(machines, **changed):
+    return replace(PolicyOrder(machines.desk.mesh_id(), 7, OPEN, False, "desk", NOW), **changed)
+
+
+def signed_policy(machines, **changed):
+    return sign_policy(order_of(machines, **changed), machines.desk.authority().sign_ruling)
+
+
+def test_of_two_policies_with_one_number_all_machines_keep_the_same(machines):
+    """Both were signed while the mesh was split."""
+    both = [signed_policy(machines, text=text) for text in (OPEN, b"")]
+    one, other = machines.vault.rulings(), machines.laptop.rulings()
+    one.merge(both[:1], fail)
+    other.merge(both[1:], fail)
+    assert one.digest != other.digest
+    one.merge(both[1:], fail)
+    other.merge(both[:1], fail)
+    assert (one.policy, one.digest) == (other.policy, other.digest)
+
+
+def test_only_a_policy_with_a_greater_number_is_news(machines):
+    rulings = machines.vault.rulings()
+    policies = [signed_policy(machines, number=number) for number in (200, 7, 200, 201)]
+    assert [len(rulings.merge([data], fail)) for data in policies] == [1, 0, 0, 1]
+    assert rulings.data() == (policies[-1],)
+
+
+def test_a_policy_that_is_changed_or_of_another_mesh_is_refused(machines):
+    rulings, sound = machines.vault.rulings(), signed_policy(machines)
+    for data, reason in (
+        (sound.replace(b"everyone", b"everyman"), "forged_policy"),
+        (sound[:-1] + b"\x02", "malformed_policy"),
+        (sound[:-1] + b"\xcc\x01", "malformed_policy"),  # the same number in two bytes
+        (signed_policy(machines, text=bytes(2_000_000)), "malformed_policy"),
+        (signed_policy(machines, mesh_id="0" * 32), "other_mesh"),
+    ):
+        with pytest.raises(ProtocolViolation, match=reason):
+            rulings.merge([data], fail)
+    assert rulings.policy is None
+
+
+def test_a_later_policy_has_a_greater_number_whatever_the_clock_says(machines):
+    put = machines.desk.administration().put_policy
+    numbers = [put(OPEN, (), now_ms, is_observed=False).number for now_ms in (NOW, NOW - DAY_MS, NOW + DAY_MS)]
+    assert numbers == [NOW, NOW + 1, NOW + DAY_MS]
+
+
+def test_a_policy_names_only_machines_that_have_joined(machines):
+    put, text = machines.desk.administration().put_policy, b'[a]\nnodes = ["laptop", "lamp"]\nmay.publish-to = [">"]\n'
+    with pytest.raises(PolicyError, match="names the machine 'lamp', which never joined"):
+        put(text, (), NOW, is_observed=False)
+    assert machines.desk.rulings().policy is None
+    assert put(text, ["lamp"], NOW, is_observed=False).text == text
+
+
+def test_a_share_that_is_taken_back_signs_no_more_policies_and_its_last_one_stays(machines):
+    machines.share()
+    vault = machines.vault.administration()
+    vault.put_policy(OPEN, (), NOW, is_observed=False)
+    machines.tell(machines.vault, machines.desk)
+    machines.desk.administration().take_authority("vault", machines.certificates(), NOW)
+    machines.tell(machines.desk, machines.laptop)
+    vault.put_policy(b"", (), NOW + DAY_MS, is_observed=False)  # it has not heard of it
+    machines.tell(machines.vault, machines.laptop)
+    assert machines.laptop.rulings().policy.order.text == OPEN

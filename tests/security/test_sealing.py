@@ -8,11 +8,21 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from tests.security.makers import NOW, YEAR_MS, founded
+from tests.security.makers import NOW, YEAR_MS, founded, verifier_of
 from zmesh import Refused, UsageError
 from zmesh.security import IdentityLock, Keystore, Verifier
-from zmesh.security.sealing import MAGIC, Sealer
+from zmesh.security.sealing import (
+    MAGIC,
+    MAX_READERS,
+    Sealer,
+    purpose_of_data,
+    purpose_of_message,
+    purpose_of_publication,
+    purpose_of_value,
+    sealed_purpose,
+)
 
 Claim = Callable[..., IdentityLock]
 DATA = b"the code of the door is 1234"
@@ -24,11 +34,17 @@ class Members:
     def __init__(self, keystore: Keystore, claim: Claim, *names: str) -> None:
         self.locks = {name: claim(keystore, name) for name in names}
         self.now_ms = NOW
+        self.revoked: dict[str, str] = {}
 
-    def sealer(self, name: str) -> Sealer:
-        identity = self.locks[name].identity
-        verifier = Verifier(identity.mesh_id, identity.authority_public)
-        return Sealer(lambda: identity, verifier, self._certificate_of, lambda: self.now_ms)
+    def sealer(self, name: str, **changed: object) -> Sealer:
+        identity = replace(self.locks[name].identity, **changed)
+        return Sealer(
+            lambda: identity,
+            verifier_of(identity),
+            self._certificate_of,
+            lambda: self.now_ms,
+            lambda node_id: self.revoked.get(node_id, ""),
+        )
 
     def _certificate_of(self, name: str) -> bytes | None:
         return self.locks[name].identity.certificate if name in self.locks else None
@@ -76,12 +92,70 @@ def test_a_stranger_cannot_seal_in_the_name_of_a_member(members: Members, claim:
         members.sealer("desk").open(sealed, "notes")
 
 
+def test_a_member_cannot_seal_in_the_name_of_another(members):
+    sealed = members.sealer("relay", node_id="desk").seal(DATA, ["lamp"], "notes")
+    with pytest.raises(Refused, match="claims to be sealed by desk, with a certificate that does not say so"):
+        members.sealer("lamp").open(sealed, "notes")
+
+
+def test_a_seal_with_the_certificate_of_another_is_refused(members):
+    of_desk = members.locks["desk"].identity.certificate
+    sealed = members.sealer("relay", node_id="desk", certificate=of_desk).seal(DATA, ["lamp"], "notes")
+    with pytest.raises(Refused, match="it was changed after desk had sealed it"):
+        members.sealer("lamp").open(sealed, "notes")
+
+
+@pytest.mark.parametrize("sealed_ms", [NOW - YEAR_MS, NOW + 20 * YEAR_MS])
+def test_a_seal_from_outside_the_life_of_its_certificate_is_refused(members, sealed_ms):
+    desk, lamp = members.locks["desk"].identity, members.locks["lamp"].identity
+    times = iter([NOW, sealed_ms])  # to check the reader's certificate, and to date the seal
+    sealer = Sealer(lambda: desk, verifier_of(desk), lambda name: lamp.certificate, lambda: next(times))
+    with pytest.raises(Refused, match="with a certificate that does not say so"):
+        members.sealer("lamp").open(sealer.seal(DATA, ["lamp"], "notes"), "notes")
+
+
+def test_nothing_is_sealed_for_a_key_that_is_not_the_readers_now(members):
+    members.revoked["relay"] = "it was stolen"
+    with pytest.raises(UsageError, match="nothing can be sealed for 'relay': it was stolen"):
+        members.sealer("desk").seal(DATA, ["lamp", "relay"], "notes")
+    members.locks["safe"] = members.locks["lamp"]
+    with pytest.raises(UsageError, match="its certificate is that of 'lamp'"):
+        members.sealer("desk").seal(DATA, ["safe"], "notes")
+    members.now_ms = NOW + 20 * YEAR_MS
+    with pytest.raises(UsageError, match=r"nothing can be sealed for 'lamp'.*expired"):
+        members.sealer("desk").seal(DATA, ["lamp"], "notes")
+
+
+def test_a_reader_with_a_new_key_is_told_why_it_cannot_open(members):
+    sealed = members.sealer("desk").seal(DATA, ["lamp"], "notes")
+    with pytest.raises(Refused, match="sealed it for another key of lamp"):
+        members.sealer("relay", node_id="lamp").open(sealed, "notes")
+
+
+def test_the_purpose_can_be_read_without_a_key(members):
+    sealed = members.sealer("desk").seal(DATA, ["lamp"], "notes")
+    assert [sealed_purpose(data) for data in (sealed, DATA, sealed[:-1])] == ["notes", "", "unknown"]
+
+
+def test_no_purpose_can_be_taken_for_another():
+    purposes = [
+        *(purpose_of_message(*agents) for agents in ((1, 2), (2, 1), (1, 3), (3, 2))),
+        *(purpose_of_publication(*terms) for terms in ((1, "2"), (1, "None"), (1, None), (2, None))),
+        *(purpose_of_value(key) for key in ("door", "safe")),
+        *(purpose_of_data(text) for text in ("door", purpose_of_value("door"), purpose_of_message(1, 2))),
+    ]
+    assert len(set(purposes)) == len(purposes)
+
+
 def test_mistakes_are_explained(members: Members) -> None:
     sealer = members.sealer("desk")
     with pytest.raises(UsageError, match="no node of that name is known here now"):
         sealer.seal(DATA, ["nobody"], "notes")
     with pytest.raises(UsageError, match="for 1 to 1000 nodes, not for 0"):
         sealer.seal(DATA, [], "notes")
+    with pytest.raises(UsageError, match="for 1 to 1000 nodes, not for 1001"):
+        sealer.seal(DATA, ["lamp"] * (MAX_READERS + 1), "notes")
+    assert members.sealer("lamp").open(sealer.seal(DATA, ["lamp"] * MAX_READERS, "notes"), "notes").data == DATA
     for data in (b"", DATA, MAGIC, MAGIC + b"x" * 100):
         with pytest.raises(Refused, match="it is not sealed, or was changed"):
             sealer.open(data, "notes")

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from zmesh import KeystoreError, UsageError
-from zmesh.security import Tokens
+from zmesh.security import Token, Tokens
+from zmesh.security.keys import save
+from zmesh.security.tokens import MAX_TOKENS, TokenFile
 
 
 def test_a_token_is_found_until_it_expires_or_is_revoked(tmp_path: Path) -> None:
@@ -22,6 +25,63 @@ def test_a_token_is_found_until_it_expires_or_is_revoked(tmp_path: Path) -> None
     other, _ = maker.make(None, 1000, 5.0)
     maker.revoke("anna", 1000)
     assert (gateway.find(text, 1000), gateway.find(other, 1000) is not None) == (None, True)
+
+
+def test_a_token_keeps_its_terms(tmp_path):
+    text, _ = Tokens(tmp_path).make("anna", 1000, 5.0, roles=["guest"], may=["ask map"])
+    found = Tokens(tmp_path).find(text, 1000)
+    assert (found.name, found.made_ms, found.roles, found.may) == ("anna", 1000, ("guest",), ("ask map",))
+    assert [str(grant) for grant in found.limits().grants] == ["everyone may ask map"]
+
+
+@pytest.mark.parametrize("differs", ["inode", "time", "size"])
+def test_a_changed_file_is_noticed_by_any_of_its_marks(tmp_path, differs):
+    """A file system may give a new file the inode of an old one, and its clock may be coarse."""
+    (elsewhere := tmp_path / "elsewhere").mkdir()
+    old, _ = Tokens(tmp_path).make("anna", 0, 5.0)
+    new, _ = Tokens(elsewhere).make("annabel" if differs == "size" else "anna", 0, 5.0)
+    gateway, path = Tokens(tmp_path), tmp_path / "tokens.msgpack"
+    assert gateway.find(old, 0) is not None
+    before = path.stat()
+    if differs == "inode":
+        (elsewhere / path.name).replace(path)
+    else:
+        path.write_bytes((elsewhere / path.name).read_bytes())
+    os.utime(path, ns=(0, before.st_mtime_ns + (2 * 10**9 if differs == "time" else 0)))
+    assert (path.stat().st_size != before.st_size) is (differs == "size")
+    assert gateway.find(old, 0) is None
+    assert gateway.find(new, 0) is not None
+
+
+def test_removing_the_file_ends_all_tokens(tmp_path):
+    gateway = Tokens(tmp_path)
+    text, _ = gateway.make(None, 0, 5.0)
+    assert gateway.find(text, 0) is not None
+    (tmp_path / "tokens.msgpack").unlink()
+    assert gateway.find(text, 0) is None
+
+
+def test_revoking_an_unknown_name_lists_those_that_there_are(tmp_path):
+    tokens = Tokens(tmp_path)
+    tokens.make("anna", 0, 5.0)
+    with pytest.raises(UsageError, match="there is no token 'ann'; there are anna"):
+        tokens.revoke("ann", 0)
+    Tokens(tmp_path).revoke("anna", 0)  # the failure has left no lock
+    assert tokens.all(0) == []
+
+
+def test_processes_that_make_tokens_at_once_lose_none(tmp_path):
+    with ThreadPoolExecutor(4) as pool:
+        made = list(pool.map(lambda _: Tokens(tmp_path).make(None, 0, 5.0)[1], range(12)))
+    assert set(Tokens(tmp_path).all(0)) == set(made)
+
+
+def test_the_number_of_tokens_is_limited(tmp_path):
+    almost_all = tuple(Token(f"t{number}", b"", 0, 5000) for number in range(MAX_TOKENS - 1))
+    save(tmp_path / "tokens.msgpack", TokenFile(almost_all))
+    Tokens(tmp_path).make("last", 0, 5.0)
+    with pytest.raises(UsageError, match="revoke some first"):
+        Tokens(tmp_path).make("more", 0, 5.0)
 
 
 def test_a_text_is_no_list_of_roles(tmp_path: Path) -> None:
@@ -54,6 +114,8 @@ def test_tokens_that_have_expired_leave_their_names(tmp_path: Path) -> None:
         ({"name": "b", "may": ["dance"]}, "not a sentence"),
         ({"name": "b", "may": ["publish to #lab"]}, "without '#'"),
         ({"name": "b", "valid_s": 1e17}, "up to 10 years"),
+        ({"name": "b", "valid_s": -1.0}, "up to 10 years"),
+        ({"name": "b" * 64}, "a token's name"),
     ],
 )
 def test_bad_terms_are_refused(tmp_path: Path, terms: dict[str, Any], complaint: str) -> None:

@@ -20,16 +20,28 @@ from zmesh.core.strong import (
     SessionCommand,
     Txn,
 )
+from zmesh.errors import Refused
 from zmesh.security.access import AccessControl
 from zmesh.security.policy.file import read_policy
 from zmesh.security.policy.rules import Act
+from zmesh.security.sealing import MAGIC
 from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of
 from zmesh.state.strong.store import enter
-from zmesh.wire.strong import GroupAction, ManageGroup, SubmitCommands, WatchKeys, encode_command
+from zmesh.wire.strong import (
+    GroupAction,
+    ManageGroup,
+    RenewLeases,
+    SubmitCommands,
+    SubmitReads,
+    WatchKeys,
+    encode_command,
+)
 
 READ, WRITE, LOCK = Act.READ, Act.WRITE, Act.LOCK
 POLICY = read_policy(
     b"""
+must-be-sealed = ["secrets.>"]
+
 [hub]
 nodes = ["hub"]
 may.read = [">"]
@@ -38,6 +50,12 @@ may.write = [">"]
 [phone]
 nodes = ["phone"]
 may.lock = ["washing"]
+may.read = ["rooms.hall"]
+
+[sensor]
+nodes = ["sensor"]
+may.write = [">"]
+may.offer = ["account"]
 """
 )
 
@@ -48,6 +66,8 @@ may.lock = ["washing"]
         (Txn((), (Get("a.b"),)), [(READ, "a.b")]),
         (Txn((), (Put("a.b", b""), Get("a.b"))), [(WRITE, "a.b")]),
         (Txn((), (Get("a.b"), Put("a.b", b""))), [(READ, "a.b"), (WRITE, "a.b")]),
+        (Txn((), (Put("a.b", b""),), (Get("a.b"),)), [(WRITE, "a.b"), (READ, "a.b")]),
+        (Txn((), (Put("a.b", b""), Get("a.c"))), [(WRITE, "a.b"), (READ, "a.c")]),
         (Txn((), (), (Delete("a.b"),)), [(WRITE, "a.b")]),
         (Txn((Compare("a.b", CompareTarget.VERSION, Relation.EQUAL, 0),), ()), [(READ, "a.b")]),
         (Txn((), (Range("rooms.ki"),)), [(READ, "rooms.>")]),
@@ -69,23 +89,23 @@ def test_needs(txn: Txn, needs: list[tuple[Act, str]]) -> None:
 
 
 class Everybody:
-    """A ``Directory`` in which each node is known, and has no agent."""
+    """A ``Directory`` in which each node but the newcomer is known, and has no agent."""
 
     def home_of(self, agent_id: int) -> str | None:
         return None
 
     def certificate_of(self, node_id: str) -> bytes | None:
-        return b"certificate"
+        return None if node_id == "newcomer" else b"certificate"
 
     def agents_of(self, node_id: str) -> Mapping[int, AgentRecord]:
         return {}
 
 
-def guard() -> StrongGuard:
-    access = AccessControl("hub", Everybody(), lambda node, certificate: ())
-    access.install(POLICY)
-    keys = {5: ["~lock/washing/05"], 6: ["~lock/doors/06"]}
-    return StrongGuard("hub", access, lambda lease: keys[lease])
+def guard(own: str = "hub", *, is_observing: bool = False) -> StrongGuard:
+    access = AccessControl(own, Everybody(), lambda node, certificate: ())
+    access.install(POLICY, is_observing=is_observing)
+    keys = {5: ["~lock/washing/05"], 6: ["~lock/doors/06"], 7: ["~lock/washing/07", "~leader/line/07"], 8: ["a.b"]}
+    return StrongGuard(own, access, lambda lease: keys[lease])
 
 
 def submit(*commands: object) -> SubmitCommands:
@@ -109,3 +129,53 @@ def test_watches_and_what_operators_do() -> None:
     assert guard().is_allowed("phone", WatchKeys(1, "doors.", True, 0)) is False
     assert guard().is_allowed("phone", ManageGroup(1, GroupAction.TRANSFER, "phone")) is False
     assert guard().is_allowed("phone", ManageGroup(1, GroupAction.FOUND))
+
+
+def does(*operations):
+    return Txn((), operations)
+
+
+def test_reads_and_watches_need_all_keys_that_they_cover():
+    hall, door = encode_command(does(Get("rooms.hall"))), encode_command(does(Get("door")))
+    assert guard().is_allowed("phone", SubmitReads(1, [hall])) is True
+    assert guard().is_allowed("phone", SubmitReads(1, [hall, door])) is False
+    assert guard().is_allowed("phone", WatchKeys(1, "rooms.hall", False, 0)) is True
+    assert guard().is_allowed("phone", WatchKeys(1, "rooms.hall", True, 0)) is False
+
+
+def test_a_node_that_is_not_known_yet_may_ask_again():
+    assert guard().is_allowed("newcomer", submit(does(Get("door")))) is None
+
+
+@pytest.mark.parametrize("own", ["hub", "phone"])
+def test_the_lease_of_a_forbidden_lock_is_not_renewed(own):
+    assert guard(own).renewable("phone", RenewLeases(1, [5, 6, 7, 8])) == RenewLeases(1, [5, 8])
+
+
+def test_the_leases_of_a_node_that_is_not_known_yet_are_renewed():
+    assert guard().renewable("newcomer", RenewLeases(1, [6])) == RenewLeases(1, [6])
+
+
+@pytest.mark.parametrize("txn", [does(Put("a", b""), Put("secrets.a", b"open")), Txn((), (), (Put("secrets.a", b""),))])
+def test_a_value_that_must_be_sealed_is_refused_in_either_branch(txn):
+    message = submit(GrantLease(1000), SessionCommand(5, 1, 1, txn))
+    assert guard().is_allowed("sensor", message) is False
+    assert "wants the value of 'secrets.a' sealed" in guard().explain("sensor", message)
+    with pytest.raises(Refused, match="sealed"):
+        guard().check(txn)
+    assert guard().is_allowed("sensor", submit(does(Put("secrets.a", MAGIC)))) is True
+
+
+def test_only_a_node_that_may_keep_shared_state_places_it():
+    placing = does(Put("~placement", b""))
+    assert guard("phone").is_allowed("hub", submit(placing)) is True
+    assert guard().is_allowed("sensor", submit(placing)) is False
+    assert guard(is_observing=True).is_allowed("sensor", submit(placing)) is True
+    with pytest.raises(Refused, match="does not let sensor read"):
+        guard("sensor").check(placing)
+
+
+def test_a_host_of_keyed_agents_reads_their_table_and_no_other():
+    assert guard().is_allowed("sensor", submit(does(Range("~work/account/")))) is True
+    assert guard().is_allowed("sensor", submit(does(Range("~work/order/")))) is False
+    assert guard().is_allowed("sensor", submit(does(Get("account")))) is False

@@ -6,7 +6,17 @@ from collections.abc import Mapping
 
 import pytest
 
-from zmesh.core.anti_entropy import Digest, KeyListing, Message, Observe, Push, ReplicaTransfer, ShardDigest, ShardPage
+from zmesh.core.anti_entropy import (
+    Digest,
+    KeyListing,
+    Message,
+    Observe,
+    Push,
+    ReadAnswer,
+    ReplicaTransfer,
+    ShardDigest,
+    ShardPage,
+)
 from zmesh.core.crdt import Context, Dot, Item, ItemKind, KeyDelta, Shard
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.security.access import AccessControl
@@ -23,6 +33,10 @@ may.write = [">"]
 [phone]
 nodes = ["phone"]
 may.write = ["rooms.>"]
+
+[screen]
+nodes = ["screen"]
+may.read = [">"]
 
 [radio]
 nodes = ["radio"]
@@ -107,5 +121,31 @@ def test_who_has_kept_copies_hands_them_over_first(guard: WeakGuard, now: list[f
     guard.policy_changed(["phone"])
     message = push("doors.front", OTHERS)
     assert guard.admit("phone", message) == message
+    assert guard.admit("screen", message) != message
     now[0] = HAND_OVER_S
     assert guard.admit("phone", message) != message
+
+
+def test_a_node_that_only_reads_gets_copies_and_changes_nothing(guard):
+    assert (guard.may_have("screen"), guard.may_keep("screen")) == (True, False)
+    assert guard.admit("screen", push("rooms.hall", Dot("screen~ab", 1), OTHERS)) == Push(3, (), 0, ())
+
+
+def test_a_node_removes_its_own_writes_even_before_they_have_come(guard):
+    message = push("rooms.attic", Dot("phone~ab", 2), Dot("phone~ab", 1))
+    assert guard.admit("phone", message) == message
+    assert guard.admit("phone", push("rooms.attic", Dot("phone2~ab", 1))).delta == (KeyDelta("rooms.attic", (), ()),)
+
+
+def test_an_answer_to_a_read_counts_only_with_own_writes_to_allowed_keys(guard):
+    items = item(OWN), item(OTHERS)
+    seen = Context({OWN.replica: 1, OTHERS.replica: 7}, {OWN.replica: [(5, 6)], OTHERS.replica: [(9, 9)]})
+    own = Context({OWN.replica: 1}, {OWN.replica: [(5, 6)]})
+    allowed, forbidden = (ReadAnswer(1, 0, 3, key, items, seen) for key in ("rooms.hall", "doors.front"))
+    assert guard.admit("phone", allowed) == ReadAnswer(1, 0, 3, "rooms.hall", items[:1], own)
+    assert guard.admit("phone", forbidden) == ReadAnswer(1, 0, 3, "doors.front", (), Context())
+
+
+def test_a_page_lists_the_writes_of_others_without_their_values(guard):
+    page = ShardPage(3, 5, Context(), (0,), (KeyListing("rooms.hall", (item(OWN), item(OTHERS)), ()),), None, None)
+    assert guard.admit("phone", page).keys == (KeyListing("rooms.hall", (item(OWN),), (OTHERS,)),)

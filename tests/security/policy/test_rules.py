@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.security.policy.reference import compare
-from zmesh.security.policy import rules as policy_module
 from zmesh.security.policy.file import read_policy
-from zmesh.security.policy.rules import EVERYONE, Act, Actor, Grant, Policy, covers, overlaps, words_of
+from zmesh.security.policy.rules import EVERYONE, MAX_REMEMBERED, Act, Actor, Grant, Policy, covers, overlaps, words_of
 
 HOME = """
 [robots]
@@ -104,11 +103,10 @@ def test_it_agrees_with_the_slow_evaluator(seed: int) -> None:
     assert next(compare(seed, 100), None) is None
 
 
-def test_memory_of_decisions_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policy_module, "MAX_REMEMBERED", 50)
+def test_memory_of_decisions_is_bounded() -> None:
     policy = read_policy(HOME.encode())
-    for number in range(200):
+    for number in range(MAX_REMEMBERED + 10):
         actor = policy.actor(f"n{number}", ())
         assert policy.find(actor, Act.ASK, f"c{number}") is None
         assert policy.find_for_message(actor, Actor("vacuum")) is None
-    assert policy.remembered <= 3 * 50
+    assert policy.remembered < MAX_REMEMBERED  # actors, decisions and messages have each been forgotten
