@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.computes
+
 ROOT = Path(__file__).parents[1]
 FOLDERS = ("core", "testing", "wire", "messaging", "registry")
 SIMULATED = [path for name in FOLDERS for path in sorted((ROOT / "zmesh" / name).rglob("*.py"))]

@@ -2,12 +2,12 @@
 
 ``make check`` has import-linter check the contracts in setup.cfg. Here each of them is broken on purpose, as a check
 that has never failed proves nothing; and what a list of forbidden names cannot say, "nothing but these", is checked on
-the syntax tree.
+the graph of imports.
 """
 
 from __future__ import annotations
 
-import ast
+import configparser
 import functools
 import re
 import shutil
@@ -16,10 +16,13 @@ import sys
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 import zmesh
 from zmesh import api
+
+pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "zmesh"
@@ -45,6 +48,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "registry": frozenset({"*", "msgspec"}),
     "coordinator": frozenset({"*", "msgspec"}),
     "monitoring": frozenset({"*", "msgspec"}),
+    "state": frozenset({"*", "msgspec", "pycrdt"}),
     "state/strong": frozenset({"*", "msgspec"}),
     "state/etcd.py": frozenset({"*"}),
     "etcd.py": frozenset({"*", "aiohttp", "msgspec"}),
@@ -58,49 +62,50 @@ OUTSIDE: dict[str, frozenset[str]] = {
 COMPOSITION = frozenset({"*", "msgspec", "uvloop", "zmq"})  # the four components and what ties them together
 OUTSIDE |= {path.name: COMPOSITION for path in sorted(PACKAGE.glob("[a-z]*.py")) if path.name not in OUTSIDE}
 BROKEN_ON_PURPOSE = {
-    "the layers, as ARCHITECTURE.md draws them": ("wire/planted.py", "import zmesh.messaging"),
-    "errors, model and config import msgspec alone": ("errors.py", "import socket"),
+    "a layer imports only lower layers": ("wire/planted.py", "import zmesh.messaging"),
+    "errors, model and config use no event loop, threads, sockets or logging": ("errors.py", "import socket"),
     "protocol cores do no input or output, and read no clock": ("core/planted.py", "import time"),
-    "the codec imports msgpack and msgspec alone": ("wire/planted_too.py", "import zmq"),
-    "keys and certificates know no sockets": ("security/planted.py", "import asyncio"),
-    "discovery knows neither ZeroMQ nor keys": ("discovery/planted.py", "import nacl"),
-    "the journal knows SQLite, and neither messages' ways nor keys": ("storage/planted.py", "import zmesh.core"),
-    "the simulator knows no sockets": ("testing/planted.py", "import socket"),
+    "wire does no input or output, and reads no clock": ("wire/planted_too.py", "import zmq"),
+    "security uses no event loop": ("security/planted.py", "import asyncio"),
+    "storage uses no event loop, sockets, protocol cores or wire": ("storage/planted.py", "import zmesh.core"),
+    "the simulator opens no sockets, and uses no discovery": ("testing/planted.py", "import socket"),
     "the simulator needs no ZeroMQ, whatever it imports": (
         "messaging/link.py",
         "import zmesh.transport.zeromq",
     ),
     "no component imports a transport": ("registry/planted.py", "import zmesh.transport.tls"),
-    "patterns work without a mesh": ("patterns/planted.py", "import zmesh.config"),
-    "the programs use the public API alone (zmesh and zmesh.security)": (
+    "only transport, control and patterns import zmq": ("discovery/planted.py", "import zmq"),
+    "only security imports cryptography, nacl and spake2": ("discovery/planted.py", "import nacl"),
+    "only process imports uvloop": ("discovery/planted.py", "import uvloop"),
+    "only the gateway imports starlette, uvicorn and prometheus_client": ("discovery/planted.py", "import uvicorn"),
+    "patterns work without a mesh: they import only errors, core and process": (
+        "patterns/planted.py",
+        "import zmesh.config",
+    ),
+    "the gateway imports public names, and a few listed modules": ("gateway/planted.py", "import zmesh.network"),
+    "the programs import public names, the gateway, and a few listed modules": (
         "tools/planted.py",
-        "import zmesh.core.planted",
+        "import zmesh.security.keys",
     ),
 }
 
 
-def _files(layer: str) -> list[Path]:
-    path = PACKAGE / layer
-    return [path] if path.suffix else sorted(path.rglob("*.py"))
-
-
 @functools.cache
-def _imports(path: Path) -> list[tuple[str, bool]]:
-    """Each imported module's dotted name, and whether it is for type checkers alone."""
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    for_types = {
-        inner
-        for node in ast.walk(tree)
-        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test)
-        for inner in ast.walk(node)
-    }
-    found = []
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            found += [(alias.name, node in for_types) for alias in node.names]
-        elif isinstance(node, ast.ImportFrom) and node.module:
-            found.append((node.module, node in for_types))
-    return found
+def _graph(*, at_run_time: bool = False) -> grimp.ImportGraph:
+    """Who imports whom, anywhere in a module; for type checkers too, unless ``at_run_time``."""
+    options = {"include_external_packages": True, "exclude_type_checking_imports": at_run_time, "cache_dir": None}
+    return grimp.build_graph("zmesh", **options)
+
+
+def _modules(layer: str) -> set[str]:
+    name = "zmesh." + layer.removesuffix(".py").replace("/", ".")
+    return {name, *_graph().find_descendants(name)}
+
+
+def _contracts() -> dict[str, configparser.SectionProxy]:
+    settings = configparser.ConfigParser()
+    settings.read(ROOT / "setup.cfg")
+    return {each["name"]: each for name, each in settings.items() if name.startswith("importlinter:contract:")}
 
 
 def _is_allowed(root: str, allowed: frozenset[str]) -> bool:
@@ -119,53 +124,36 @@ def test_each_contract_fails_when_it_is_broken(tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
     assert done.returncode != 0
     broken = set(re.findall(r"^(.+) BROKEN(?: \(.*\))?$", done.stdout, re.MULTILINE))
-    assert broken == set(BROKEN_ON_PURPOSE), done.stdout + done.stderr
+    assert broken == set(BROKEN_ON_PURPOSE) == set(_contracts()), done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("layer", OUTSIDE)
 def test_a_layer_imports_only_what_it_may_from_outside(layer: str) -> None:
-    files = _files(layer)
-    assert files, f"zmesh/{layer} has no files: was a link or a directory lost?"
     strangers = {
-        (str(path.relative_to(PACKAGE)), name)
-        for path in files
-        for name, for_types in _imports(path)
-        if not _is_allowed(name.partition(".")[0], OUTSIDE[layer]) and not (name == "random" and for_types)
+        (module, name)
+        for module in _modules(layer)
+        for name in _graph().find_modules_directly_imported_by(module)
+        if not _is_allowed(name.partition(".")[0], OUTSIDE[layer])
+        if name != "random" or _graph(at_run_time=True).direct_import_exists(importer=module, imported=name)
     }
     assert strangers == set()
 
 
 def test_structures_are_all_that_the_core_has_of_msgspec() -> None:
     """The bytes are made and read in ``wire``."""
-    lines = {line for path in _files("core") for line in path.read_text().splitlines() if "import" in line}
+    sources = [path.read_text(encoding="utf-8") for path in (PACKAGE / "core").rglob("*.py")]
+    lines = {line for source in sources for line in source.splitlines() if "import" in line}
     taken = {name for line in lines if "msgspec" in line for name in line.partition(" import ")[2].split(", ")}
     assert taken == {"Meta", "Struct", "field", "replace"}
 
 
 def test_no_module_below_the_gateway_imports_the_package_itself() -> None:
     """The names of ``zmesh`` are those of ``zmesh.api``, which imports everything: from below that is a cycle."""
-    inner = [path for path in sorted(PACKAGE.rglob("*.py")) if path != PACKAGE / "__init__.py"]  # links not followed
-    inner = [path for path in inner if path.parent != PACKAGE / "gateway"]
-    cycles = [str(path.relative_to(PACKAGE)) for path in inner if "zmesh" in {name for name, _ in _imports(path)}]
-    assert cycles == []
-
-
-def _import_graph() -> dict[str, set[str]]:
-    """What each module of zmesh imports of zmesh, anywhere in it, for type checkers too."""
-    paths = [path for layer in ("", "patterns", "tools") for path in sorted((PACKAGE / layer).rglob("*.py"))]
-    files = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
-    graph: dict[str, set[str]] = {name: set() for name in files}
-    for name, path in files.items():
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.ImportFrom) and node.module in files:
-                graph[name] |= {f"{node.module}.{alias.name}" for alias in node.names} & files.keys() or {node.module}
-            elif isinstance(node, ast.Import):
-                graph[name] |= {alias.name for alias in node.names} & files.keys()
-    return graph
+    assert _graph().find_modules_that_directly_import("zmesh") - _modules("gateway") - _modules("tools") == set()
 
 
 def test_no_modules_import_each_other_in_a_circle() -> None:
-    graph = _import_graph()
+    graph = {name: _graph().find_modules_directly_imported_by(name) for name in _graph().modules}
     TopologicalSorter(graph).prepare()
     graph["zmesh.wire.data"].add("zmesh.messaging.outbox")
     with pytest.raises(CycleError):
@@ -180,7 +168,7 @@ def test_the_library_is_loaded_when_it_is_used() -> None:
     assert told.stdout == "False 1024\n"
 
 
-@pytest.mark.parametrize("collects", [True, False])
+@pytest.mark.parametrize("collects", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_loading_leaves_the_collector_as_it_was_and_mdns_for_later(collects: bool) -> None:
     program = f"import gc, sys, zmesh; {collects} or gc.disable(); zmesh.run; print(gc.isenabled(), *sys.modules)"
     told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)

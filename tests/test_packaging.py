@@ -6,7 +6,6 @@ links. Everything that follows links differently (archives, wheels, path files, 
 
 from __future__ import annotations
 
-import ast
 import configparser
 import os
 import re
@@ -18,7 +17,10 @@ import tomllib
 import zipfile
 from pathlib import Path
 
+import grimp
 import pytest
+
+pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[1]
 TIMEOUT_S = 300
@@ -102,7 +104,10 @@ def _borrow_dependencies(python: Path) -> None:
 
 
 def _install(python: Path, *what: str | Path, cwd: Path) -> None:
-    _succeed(sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-deps", *what, cwd=cwd)
+    """Without the user's settings and without an index. Programs that pip starts, such as rustc, write into HOME."""
+    alone = ("--isolated", "--no-cache-dir", "--disable-pip-version-check", "--python", python)
+    install = ("install", "-q", "--no-index", "--no-deps", *what)
+    _succeed(sys.executable, "-m", "pip", *alone, *install, cwd=cwd, HOME=str(cwd))
 
 
 def test_every_package_of_the_tree_is_listed() -> None:
@@ -127,15 +132,8 @@ def test_what_is_imported_is_what_is_required() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = [line for name, lines in project["optional-dependencies"].items() if name != "dev" for line in lines]
     required = {re.match(r"[\w-]+", line)[0] for line in [*project["dependencies"], *extras]}
-    nodes = [
-        node
-        for directory in ("zmesh", "patterns", "tools")
-        for path in (ROOT / directory).rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-    ]
-    imported = {alias.name.partition(".")[0] for node in nodes if isinstance(node, ast.Import) for alias in node.names}
-    imported |= {str(node.module).partition(".")[0] for node in nodes if isinstance(node, ast.ImportFrom)}
-    outside = {name for name in imported if name not in sys.stdlib_module_names} - {"zmesh"}
+    imported = grimp.build_graph("zmesh", include_external_packages=True, cache_dir=None).modules
+    outside = {name.partition(".")[0] for name in imported} - sys.stdlib_module_names - {"zmesh"}
     assert {MODULES.get(name, name) for name in required} >= outside
     assert {MODULES.get(name, name) for name in required} - {
         "uvloop",
@@ -159,6 +157,7 @@ def test_the_wheel_holds_zmesh_and_nothing_else(built: Path) -> None:
     assert f"{info}/licenses/LICENSE" in names
 
 
+@pytest.mark.slow
 def test_the_sdist_holds_files_in_place_of_the_links(built: Path) -> None:
     (sdist,) = built.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
@@ -168,6 +167,7 @@ def test_the_sdist_holds_files_in_place_of_the_links(built: Path) -> None:
     assert not [name for name, member in members.items() if member.issym() or member.islnk()]
 
 
+@pytest.mark.slow
 def test_the_wheel_works_where_it_is_installed(built: Path, tmp_path: Path) -> None:
     python = _make_environment(tmp_path / "env")
     (wheel,) = built.glob("*.whl")
@@ -182,6 +182,7 @@ def test_the_wheel_works_where_it_is_installed(built: Path, tmp_path: Path) -> N
         assert "usage" in _succeed(python.with_name(program), "--help", cwd=tmp_path).lower()
 
 
+@pytest.mark.slow
 def test_an_editable_checkout_works_and_type_checkers_see_it(checkout: Path, tmp_path: Path) -> None:
     python = _make_environment(tmp_path / "env")
     _borrow_dependencies(python)
@@ -204,6 +205,7 @@ def test_the_directories_do_not_import_under_their_own_names(name: str) -> None:
     assert f"ImportError: import zmesh.{name} instead" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_lost_link_fails_the_build(checkout: Path, tmp_path: Path) -> None:
     lost = tmp_path / "lost"
     shutil.copytree(checkout, lost, symlinks=True)

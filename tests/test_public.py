@@ -20,6 +20,8 @@ import zmesh
 from docs.reference import INTERNAL
 from tests.released.surface import PUBLIC, public_names
 
+pytestmark = pytest.mark.computes
+
 ROOT = Path(__file__).parents[1]
 CALLED_BY_SYNTAX = {"__aenter__", "__aiter__", "__anext__", "__await__", "__call__", "__enter__", "__getitem__"}
 CALLED_BY_SYNTAX |= {"__iter__", "__next__"}

@@ -13,6 +13,8 @@ from types import UnionType
 
 import pytest
 
+pytestmark = pytest.mark.computes
+
 ROOT = Path(__file__).parents[1]
 SHIPPED = [path for directory in ("zmesh", "patterns", "tools") for path in sorted((ROOT / directory).rglob("*.py"))]
 OURS = [
@@ -76,7 +78,7 @@ def test_unit_tests_wait_for_conditions_and_not_for_time() -> None:
     slept = [
         f"{_name(path)}:{node.lineno}"
         for path in sorted((ROOT / "tests").rglob("test_*.py"))
-        if "integration" not in path.parts
+        if "integration" not in path.parts and re.search(r"sleep\((?!0\))", path.read_text(encoding="utf-8"))
         for node in _nodes(path)
         if isinstance(node, ast.Call)
         and ast.unparse(node.func) in ({"time.sleep"} if "testing" in path.parts else SLEEPS)
@@ -88,6 +90,7 @@ def test_unit_tests_wait_for_conditions_and_not_for_time() -> None:
 # -- private names of zmesh in tests -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_tests_use_fewer_and_fewer_private_names_of_zmesh() -> None:
     """Each pins an arrangement that should be free to change. ``zmesh.testing.inspect_node`` shows a node's inside."""
     classes = {node.name: node for path in OURS for node in _nodes(path) if isinstance(node, ast.ClassDef)}

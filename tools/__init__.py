@@ -1,4 +1,4 @@
-"""The programs ``zmesh-node`` and ``zmesh``, which use only the public API.
+"""The programs ``zmesh-node`` and ``zmesh``.
 
 The directory is ``tools/`` at the top of the repository, but can only be imported as ``zmesh.tools``, so that it never
 shadows a user's own module ``tools``.

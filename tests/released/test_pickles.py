@@ -16,6 +16,8 @@ import zmesh
 from tests.released.pickles import contents
 from tests.released.surface import RELEASES
 
+pytestmark = pytest.mark.computes
+
 
 def loaded(data: bytes):
     return pickle.loads(data)  # noqa: S301 - written by pickles.py

@@ -156,14 +156,15 @@ async def rules_and_work(vault: zmesh.AgentNetwork) -> dict[str, object]:
         deposits.add(await received(teller))
     return {
         "policy": vault.explain_policy("keepers ask clerk")[1].is_allowed,
-        "keyed agent": (await accounts.request("ü", b"")).payload,
+        "keyed agent": (await accounts.request("ü", timeout_s=PATIENCE_S, idempotent=True)).payload,
         "sealed value": (await vault.state.get("door/code")).data,
         "durable queue": deposits,
     }
 
 
 async def found_by(home: Path, *readers) -> dict[str, object]:
-    settings = {"mesh": "kept", "node_id": "vault", "listen": "tcp://127.0.0.1:0", "mdns": False, "preset": "patient"}
+    """The node has no peers to be patient with, and a patient one would wait 9 s before it starts a keyed agent."""
+    settings = {"mesh": "kept", "node_id": "vault", "listen": "tcp://127.0.0.1:0", "mdns": False}
     async with zmesh.AgentNetwork(zmesh.NetworkConfig(home=home, **settings)) as vault:
         return {name: found for read in readers for name, found in (await read(vault)).items()}
 
@@ -180,7 +181,7 @@ def test_the_vault_of_3bc55f2_opens_whole(unpack, days):
     assert asyncio.run(found_by(home, values_and_messages)) == VALUES_AND_MESSAGES
 
 
-@pytest.mark.parametrize("days", [NEXT_DAY, MUCH_LATER])
+@pytest.mark.parametrize("days", [NEXT_DAY, pytest.param(MUCH_LATER, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", ["plain", "encrypted"])
 def test_the_vaults_of_380d5272_open_whole(unpack, name, days):
     home = unpack("380d5272/homes.tar.gz", days) / name

@@ -12,6 +12,8 @@ import pytest
 
 from tests.released.surface import LISTS, PUBLIC, RELEASES, names, public_names
 
+pytestmark = pytest.mark.computes
+
 # Public classes had these for other modules of zmesh: they took or gave objects that no program could make.
 INTERNAL = {
     "zmesh.security.Claim.new",

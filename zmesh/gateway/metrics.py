@@ -13,9 +13,9 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Final
 
+from zmesh import AgentNetwork
 from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.model import NodeStatus
-from zmesh.network import AgentNetwork
 from zmesh.security import Keystore
 from zmesh.statistics import Counters, Durations, Statistics
 from zmesh.version import __version__

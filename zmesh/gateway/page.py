@@ -14,12 +14,12 @@ from starlette.routing import Route
 
 from zmesh import (
     Explanation,
+    Holder,
     Incident,
     Loss,
     StrongStatus,
     UsageError,
 )
-from zmesh.coordinator.coordination import Holder
 from zmesh.gateway.access import caller_of, gateway_of
 from zmesh.gateway.events import Events, streamed
 from zmesh.gateway.live import LiveMesh

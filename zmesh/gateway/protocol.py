@@ -14,10 +14,10 @@ import msgpack
 import msgspec
 from msgspec import Struct
 
+from zmesh import RegistryEventKind
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.gateway.halves import decode_json
 from zmesh.model import AgentNode, Choice, ConsistencyLevel, MessagePriority, NodeInfo
-from zmesh.registry.registry import RegistryEventKind
 
 VERSION: Final = 1
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024

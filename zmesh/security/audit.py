@@ -5,7 +5,7 @@
 
 All nodes and commands of a home directory write to one log. The hash of each entry covers the entry before it, so a
 changed or missing entry breaks the chain. Other nodes countersign the end of the log now and then
-(``zmesh/coordinator``), so that nobody can recompute the chain, or cut off its end, without being noticed.
+(``zmesh/monitoring``), so that nobody can recompute the chain, or cut off its end, without being noticed.
 ``audit_check.py`` checks all of that.
 """
 
