@@ -94,6 +94,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("computes")
         if "namespaces" in item.fixturenames:
             item.add_marker("system")
+        if item.get_closest_marker("sweep") and any(item.callspec.indices.values()):
+            item.add_marker("slow")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -139,6 +139,7 @@ def _killed_at(path: Path, syscall: str, count: int) -> int | None:
     return told
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not can_trace(), reason="strace is not installed, or may not trace")
 @pytest.mark.parametrize("syscall", SYSCALLS)
 def test_what_was_told_is_there_after_a_kill_at_every_write_and_every_sync(tmp_path: Path, syscall: str) -> None:

@@ -120,6 +120,7 @@ def killed_at(path: Path, name: str, count: int) -> int | None:
     return max((int(number) for number in re.findall(r"^told (\d+)$", out, re.MULTILINE)), default=0)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not can_trace(), reason="strace is not installed, or may not trace")
 @pytest.mark.parametrize("name", ["weak", "strong"])
 def test_what_was_told_is_there_after_a_kill_at_every_sync(quick_directory: Path, name: str) -> None:

@@ -52,6 +52,7 @@ def _cuts(begin: int, end: int) -> list[int]:
     return sorted(cut for cut in near | set(range(begin, end, STEP)) if begin <= cut < end)
 
 
+@pytest.mark.slow
 def test_a_torn_log_gives_what_was_committed_before(quick_directory: Path, logged: tuple[bytes, bytes, int]) -> None:
     main, log, begin = logged
     assert (len(log) - begin) % FRAME_BYTES == 0
@@ -69,6 +70,7 @@ def test_a_log_whose_end_was_never_written_does_too(quick_directory: Path, logge
             assert _served(quick_directory, main, log[:cut] + filler * (len(log) - cut)) == [*BEFORE], cut
 
 
+@pytest.mark.slow
 def test_a_log_torn_at_every_byte_does_too(quick_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With pages of 512 bytes, and a transaction of a few of them, there are so few bytes that each is tried."""
     monkeypatch.setattr(files, "PAGE_BYTES", 512)

@@ -122,6 +122,7 @@ def test_a_place_that_cannot_be_written_is_refused_before_anything_runs(
     assert told.out == "", "nothing ran"
 
 
+@pytest.mark.slow
 def test_a_soak_on_two_cores_finds_what_one_core_finds(tmp_path: Path) -> None:
     done = run_program("soak", BUGGY, "--seeds", "20", "--jobs", "2", "--report", str(tmp_path))
     assert done.returncode == 1, done.stderr
@@ -138,6 +139,7 @@ def test_a_soak_on_two_cores_finds_what_one_core_finds(tmp_path: Path) -> None:
     assert (tmp_path / "soak.txt").read_text(encoding="utf-8") == done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_a_soak_does_not_show_what_the_nodes_of_its_seeds_warn_of(jobs: str) -> None:
     subject = "tests.testing.bugs:WarningSubject"
@@ -145,6 +147,7 @@ def test_a_soak_does_not_show_what_the_nodes_of_its_seeds_warn_of(jobs: str) -> 
     assert run_program("soak", subject, "--seeds", "2", "--jobs", jobs).stderr == ""
 
 
+@pytest.mark.slow
 def test_an_interrupted_soak_reports_what_it_has_and_says_that_it_was(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "zmesh.testing", "soak", BUGGY, FINE, "--seeds", "100000", "--jobs", "2"]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}

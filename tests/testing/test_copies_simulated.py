@@ -169,10 +169,12 @@ def refused_while_three_leave() -> list[str]:
     return refused
 
 
+@pytest.mark.slow
 def test_a_shard_moves_before_its_holders_leave() -> None:
     assert refused_while_three_leave() == []
 
 
+@pytest.mark.slow
 def test_unless_they_wait_for_that_quorums_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     async def leave_at_once(self: EpochFollower) -> None:
         """Wait for nobody."""
@@ -205,6 +207,7 @@ def test_the_last_nodes_wait_for_nobody() -> None:
     assert last_leaves_after_s() < 2.0
 
 
+@pytest.mark.slow
 def test_unless_they_hope_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EpochFollower, "is_enough_without", lambda *_: True)
     assert last_leaves_after_s() > 2.0
@@ -263,6 +266,7 @@ def key_on(*holders: str) -> str:
     return next(key for key in keys if set(placement.holders(shard_of(key))) == set(holders))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("leaves", [False, True])
 def test_quorum_goes_on_without_one_of_three_holders_and_without_two_when_one_is_back(leaves: bool) -> None:
     async def scenario(simulation: Simulation) -> None:
@@ -285,6 +289,7 @@ def test_quorum_goes_on_without_one_of_three_holders_and_without_two_when_one_is
     run(scenario)
 
 
+@pytest.mark.slow
 def test_quorum_goes_on_without_two_of_which_the_first_has_been_replaced() -> None:
     async def scenario(simulation: Simulation) -> None:
         users = Users(simulation, 6, key_on("n3", "n4", "n5"))
@@ -340,6 +345,7 @@ def count_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(QuorumOperation, "take", take)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("released", [None, answer_as_released, count_as_released])
 def test_a_holder_counts_for_no_quorum_until_it_knows_the_epoch(
     released: Callable[[pytest.MonkeyPatch], None] | None, monkeypatch: pytest.MonkeyPatch
@@ -350,6 +356,7 @@ def test_a_holder_counts_for_no_quorum_until_it_knows_the_epoch(
     assert written_and_read_after_a_restart() == [REFUSED, b"2"]
 
 
+@pytest.mark.slow
 def test_else_a_write_is_acknowledged_and_not_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     answer_as_released(monkeypatch)
     count_as_released(monkeypatch)

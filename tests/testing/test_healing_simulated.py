@@ -15,6 +15,7 @@ from zmesh.testing.world import LivenessFailure
 HEAL_S = 5.0
 
 
+@pytest.mark.slow
 def test_members_groups_state_durable_messages_and_locks_are_whole_again_within_seconds() -> None:
     names = [f"n{number}" for number in range(5)]
     took = cut_and_heal(Work(names, names, 0.1), shapes_of(names))

@@ -235,6 +235,7 @@ ON_REGISTERS = [
 ON_LOCKS = [granted_twice, token_used_again, released_by_another]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("mutation", [*ON_REGISTERS, *ON_LOCKS])
 def test_what_was_made_wrong_is_found(mutation: Mutation) -> None:
     made, model = (lock_history, LockModel()) if mutation in ON_LOCKS else (register_history, RegisterModel())

@@ -226,6 +226,7 @@ print(direct(World(1), main()))
 """
 
 
+@pytest.mark.slow
 def test_sets_of_tasks_have_one_order_in_every_process() -> None:
     told = {
         subprocess.run(

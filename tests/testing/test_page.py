@@ -64,6 +64,7 @@ def run_pytest(directory: Path, *examples: str) -> str:
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False).stdout
 
 
+@pytest.mark.slow
 def test_the_examples_for_pytest_run_as_they_stand(tmp_path: Path) -> None:
     examples = [code for code in EXAMPLES if "zmesh.testing.plugin" in code]
     assert len(examples) > 2
@@ -71,6 +72,7 @@ def test_the_examples_for_pytest_run_as_they_stand(tmp_path: Path) -> None:
     assert f"{10 * len(examples)} passed in" in shown, shown
 
 
+@pytest.mark.slow
 def test_pytest_shows_the_verdict_that_is_on_the_page(tmp_path: Path) -> None:
     example, text = re.findall(r"```(?:python)?\n(.*?)```", HISTORIES, re.DOTALL)
     shown = run_pytest(tmp_path, example)

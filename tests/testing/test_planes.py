@@ -338,6 +338,7 @@ def test_so_it_is_for_each_process_where_they_are_killed() -> None:
     assert list(storms(3, Draw("kill", 1, (0.1, 3.0)))) == []
 
 
+@pytest.mark.slow
 def test_the_storm_finds_it_where_duplicates_are_not_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation: a receiver that also delivers what its session says it has had already."""
     receive = ReceiveSession.receive
@@ -375,6 +376,7 @@ print(digest, hearer.heard)
 """
 
 
+@pytest.mark.slow
 def test_a_run_is_repeated_exactly_by_another_process() -> None:
     def shown(hash_seed: str) -> str:
         command = [sys.executable, "-c", REPLAYED]

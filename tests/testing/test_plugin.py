@@ -200,6 +200,7 @@ def run_pytest(project: Path, *arguments: str) -> str:
     return subprocess.run(command, cwd=project, capture_output=True, text=True, check=False).stdout
 
 
+@pytest.mark.slow
 def test_a_bug_is_found_by_a_seed_and_shown_again_by_it(project: Path) -> None:
     first = run_pytest(project, "-k", "grow")
     assert "12 passed" not in first
@@ -261,6 +262,7 @@ def test_a_failure_shows_the_mistake_and_not_the_simulator(project: Path) -> Non
     assert "zmesh/testing" not in told
 
 
+@pytest.mark.slow
 def test_a_mark_says_how_many_seeds(project: Path) -> None:
     test = "import pytest\n\n@pytest.mark.simulated({})\ndef test_it(simulation): pass\n"
     for written, outcome in (("3", "3 passed"), ("seed=3", r"write @pytest.mark.simulated(seeds=20)")):
@@ -268,11 +270,13 @@ def test_a_mark_says_how_many_seeds(project: Path) -> None:
         assert outcome in run_pytest(project)
 
 
+@pytest.mark.slow
 def test_faults_conditions_and_plain_functions(project: Path) -> None:
     assert "16 passed" in run_pytest(project, "-k", "not grow")
     assert "13 passed" in run_pytest(project, "-k", "not grow", "--zmesh-seeds", "3")
 
 
+@pytest.mark.slow
 def test_simulated_beside_a_plugin_that_runs_coroutines_in_real_time(project: Path) -> None:
     with (project / "conftest.py").open("a", encoding="utf-8") as conftest:
         conftest.write(ASYNCIO_PLUGIN)

@@ -127,6 +127,7 @@ def test_of_a_publisher_that_retains_nothing_all_is_live() -> None:
         assert not any(is_retained for heard in ear.heard.values() for _, is_retained in heard)
 
 
+@pytest.mark.slow
 def test_under_faults_too_each_comes_once_and_in_order_or_is_told_as_missed() -> None:
     for seed in range(2):
         assert wrongs_of(meet(seed, 0.1, Retention(last=3), storm_s=STORM_S)) == [], f"seed {seed}"

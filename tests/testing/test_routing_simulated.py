@@ -125,6 +125,7 @@ def test_what_may_run_once_is_given_to_one_and_the_rest_goes_on_elsewhere() -> N
     assert sum(world.moved for world in worlds) > 0
 
 
+@pytest.mark.slow
 def test_the_storm_finds_it_where_every_request_is_given_to_another(monkeypatch: pytest.MonkeyPatch) -> None:
     request = CapabilityRequester.request
 
@@ -135,6 +136,7 @@ def test_the_storm_finds_it_where_every_request_is_given_to_another(monkeypatch:
     assert any("may run once" in wrong for world in storms(4) for wrong in world.wrongs())
 
 
+@pytest.mark.slow
 def test_the_storm_finds_it_where_a_queue_does_not_go_on_with_another(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(self: Queues, node_id: str) -> None:
         return None

@@ -56,11 +56,13 @@ def test_nothing_is_lost_and_nobody_sees_otherwise_than_promised() -> None:
     assert not outcome.is_failure, outcome.failure
 
 
+@pytest.mark.slow
 def test_nor_do_five_nodes_under_whatever_a_seed_draws() -> None:
     outcome = run_trial(draw_scenario(StrongSubject.settings, 0), StrongSubject)
     assert not outcome.is_failure, outcome.failure
 
 
+@pytest.mark.slow
 def test_a_write_that_waits_for_no_replica_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     async def write(self: Quorum, *_arguments: object) -> None:
         """Ask nobody."""
@@ -147,6 +149,7 @@ def answer_alone(self: PendingRequests, readable: Callable[[bool], None]) -> Non
     asyncio.get_running_loop().call_soon(readable, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_without_any_of_its_rules_a_lock_has_two(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if rule == "the voters are asked":
@@ -560,6 +563,7 @@ def test_a_watcher_hears_of_a_large_value_before_the_next_one() -> None:
     assert sizes_watched() == [2, 400_000, 1]
 
 
+@pytest.mark.slow
 def test_without_an_order_it_never_hears_of_the_large_one(monkeypatch: pytest.MonkeyPatch) -> None:
     send = Channel.send
 
@@ -596,6 +600,7 @@ def test_who_waits_for_a_lock_goes_on_where_changes_were_missed(monkeypatch: pyt
     assert len(asked) > 1
 
 
+@pytest.mark.slow
 def test_a_quorum_is_asked_again_when_shards_move_meanwhile() -> None:
     """Found by ``strong``, seed 5: the refusal of the old epoch came after the news of the next, and was not heard."""
     scenario = replace(draw_scenario(StrongSubject.settings, 5), faults=(), loss=0.0)

@@ -74,6 +74,7 @@ def streams_of(seed: int) -> list[list[int]]:
     return heard
 
 
+@pytest.mark.slow
 def test_each_item_comes_once_and_in_order_whoever_is_killed() -> None:
     for seed in range(3):
         *ended, last = streams_of(seed)
@@ -81,6 +82,7 @@ def test_each_item_comes_once_and_in_order_whoever_is_killed() -> None:
         assert last == list(range(len(last)))
 
 
+@pytest.mark.slow
 def test_without_the_offset_items_would_come_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StreamSink, "offset", property(lambda self: 0, lambda self, value: None), raising=False)
     assert any(items != list(range(len(items))) for items in streams_of(0))

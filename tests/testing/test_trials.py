@@ -22,6 +22,7 @@ from zmesh.testing.trials import SUBJECTS, digests, replay, revision_of, revisio
 from zmesh.version import __version__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subject", list(SUBJECTS))
 def test_replay_is_exact_in_other_processes_with_other_hash_seeds(subject: str) -> None:
     assert replay(subject, range(1), 2, 1, lambda: None) == []
@@ -32,6 +33,7 @@ def test_another_seed_gives_another_run() -> None:
     assert one != other
 
 
+@pytest.mark.slow
 def test_what_depends_on_the_order_of_a_set_is_found_out(capsys: pytest.CaptureFixture[str]) -> None:
     disorderly = "tests.testing.bugs:DisorderlySubject"
     assert main(["replay", disorderly, "--seeds", "2", "--replays", "4", "--jobs", "1"]) == 1
@@ -149,6 +151,7 @@ def test_subjects_of_zmesh_are_of_zmesh() -> None:
     assert revision_of_subject("no.such.module:Class") == VERSION
 
 
+@pytest.mark.slow
 def test_a_failing_test_of_a_project_says_its_commit(project: Path) -> None:
     (project / "conftest.py").write_text('pytest_plugins = ["zmesh.testing.plugin"]\n', encoding="utf-8")
     (project / "test_it.py").write_text("def test_it(simulation):\n    assert False\n", encoding="utf-8")

@@ -97,6 +97,7 @@ def run(seed: int, director: Callable[[Simulation], Coroutine[None, None, None]]
         simulation.close()
 
 
+@pytest.mark.slow
 def test_an_idle_node_is_subscribed_to_nobody_and_a_broadcast_comes_over_its_neighbours(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -120,6 +121,7 @@ MANY = 40
 MOST_NEIGHBOURS = 16  # eight walks, and those whose walks end here
 
 
+@pytest.mark.slow
 def test_forty_nodes_hear_each_other_over_a_few_connections_each() -> None:
     async def director(simulation: Simulation) -> None:
         mesh = Mesh(simulation, MANY)

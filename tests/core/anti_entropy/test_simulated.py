@@ -17,11 +17,13 @@ SEEDS = 20
 SETTINGS = replace(ReplicationSubject.settings, settle_s=20.0)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(3))
 def test_all_copies_become_what_was_written(seed: int) -> None:
     assert_holds(ReplicationSubject, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "known"),
     [

@@ -239,6 +239,7 @@ class Counted(Mesh):
         return sum(count for kind, count in self.by_kind.items() if kind not in ("Fetch", "Records"))
 
 
+@pytest.mark.slow
 def test_records_cost_gossip_no_more_than_their_hashes() -> None:
     """10,000 agents with 4 KiB of metadata each, 250 a node, cost gossip what records of 16 bytes cost."""
     agents, metadata = 10_000, 4096

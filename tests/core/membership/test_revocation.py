@@ -18,11 +18,13 @@ from zmesh.testing.scenario import draw_scenario, run_trial
 from zmesh.testing.world import World
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 def test_everybody_hears_who_is_revoked_and_has_nothing_to_do_with_it_then(seed: int) -> None:
     assert run_trial(draw_scenario(RevocationSubject.settings, seed), RevocationSubject).failure == ""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_so_it_is_in_wide_meshes(seed: int) -> None:
     assert run_trial(draw_scenario(WideRevocationSubject.settings, seed), WideRevocationSubject).failure == ""

@@ -21,16 +21,19 @@ from zmesh.testing.scenario import draw_scenario, run_trial
 from zmesh.testing.world import World
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 def test_small_meshes_agree_after_faults_and_remove_nobody_healthy(seed: int) -> None:
     assert run_trial(draw_scenario(MembershipSubject.settings, seed), MembershipSubject).failure == ""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(6))
 def test_wide_meshes_agree_after_faults_and_remove_nobody_healthy(seed: int) -> None:
     assert run_trial(draw_scenario(WideMembershipSubject.settings, seed), WideMembershipSubject).failure == ""
 
 
+@pytest.mark.slow
 def test_a_run_is_decided_by_its_seed() -> None:
     scenario = draw_scenario(WideMembershipSubject.settings, 8)
     digests = [run_trial(scenario, WideMembershipSubject).digest for _ in range(2)]
@@ -189,6 +192,7 @@ SCENARIOS: dict[str, Scenario] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name: str) -> None:
     assert SCENARIOS[name](Membership, WIDE) == ""
@@ -291,6 +295,7 @@ class NoLosses(Membership):
 ALONE = replace(WIDE, quorum=1, agreement=0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "machine", "settings"),
     [
@@ -403,6 +408,7 @@ def test_a_restarted_node_takes_the_place_of_the_one_before() -> None:
     assert {told.kind.value for _, _, told in mesh.told if told.alive.node_id == "n003"} == {"restarted"}
 
 
+@pytest.mark.slow
 def test_half_and_half_go_on_apart_and_agree_again() -> None:
     mesh = Mesh(100)
     half = tuple(mesh.names[::2])

@@ -238,11 +238,13 @@ class WideLosingSubject(WideMembershipSubject):
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(15))
 def test_small_meshes_agree_though_directories_are_lost(seed: int) -> None:
     assert run_trial(draw_scenario(LosingSubject.settings, seed), LosingSubject).failure == ""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(3))
 def test_wide_meshes_agree_though_directories_are_lost(seed: int) -> None:
     assert run_trial(draw_scenario(WideLosingSubject.settings, seed), WideLosingSubject).failure == ""

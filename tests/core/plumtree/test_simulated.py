@@ -33,6 +33,7 @@ def failure_of(seed: int, machine: type[Plumtree]) -> str:
     return run_trial(draw_scenario(PlumtreeSubject.settings, seed), subject).failure
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(15))
 def test_every_message_is_delivered_once_or_counted_as_lost(seed: int) -> None:
     assert_holds(PlumtreeSubject, seed)
@@ -132,6 +133,7 @@ class HoldsForEver(Plumtree):
     hold_class = Hoarder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "complaint"),
     [

@@ -20,11 +20,13 @@ from zmesh.testing import assert_holds
 from zmesh.testing.scenario import Scenario, draw_scenario, run_trial
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 def test_everything_at_once(seed: int) -> None:
     assert_holds(RaftSubject, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("draw", RaftSubject.settings.draws, ids=lambda draw: draw.kind)
 def test_each_fault_by_itself(draw: object) -> None:
     settings = replace(RaftSubject.settings, draws=(draw,))
@@ -293,6 +295,7 @@ def failure_of(bug: Bug, seed: int) -> str:
     return "" if failure.startswith("liveness") else failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_the_simulation_finds_it(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
@@ -300,6 +303,7 @@ def test_the_simulation_finds_it(name: str, monkeypatch: pytest.MonkeyPatch) -> 
     assert any(failure_of(bug, seed) for seed in range(bug.seed, bug.seed + SEEDS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_where_there_is_no_bug_it_finds_none(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     fine = Bug({})

@@ -146,6 +146,7 @@ def test_every_item_comes_once_and_in_order_and_no_more_is_held_than_was_granted
 SEARCH = settings(max_examples=1666, database=None, phases=(Phase.generate,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "sink", "complaint"),
     [
