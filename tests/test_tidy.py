@@ -25,6 +25,7 @@ WAIVER = re.compile(
     r"#\s*(type: ignore|noqa|pyright: ignore)(?P<codes>\[[\w\s,-]+\]|:\s*[A-Z]+\d+(,\s*[A-Z]+\d+)*)?(?P<reason>.*)"
 )
 SLEEPS = {"time.sleep", "asyncio.sleep", "sleep"}
+SIMULATOR = re.compile(r"\b(Simulation|VirtualLoop)\b|^from tests\.testing\b", re.MULTILINE)
 PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are public names of named tuples
 PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
 LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
@@ -74,14 +75,15 @@ def test_nothing_is_left_for_later() -> None:
 
 
 def test_unit_tests_wait_for_conditions_and_not_for_time() -> None:
-    """``sleep(0)`` gives others a turn. The tests of the simulator sleep on its virtual clock."""
+    """``sleep(0)`` gives others a turn. Tests that use the simulator sleep on its virtual clock."""
+    sources = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "tests").rglob("test_*.py"))}
+    simulated = {path for path, source in sources.items() if "testing" in path.parts or SIMULATOR.search(source)}
     slept = [
         f"{_name(path)}:{node.lineno}"
-        for path in sorted((ROOT / "tests").rglob("test_*.py"))
-        if "integration" not in path.parts and re.search(r"sleep\((?!0\))", path.read_text(encoding="utf-8"))
+        for path, source in sources.items()
+        if "integration" not in path.parts and re.search(r"sleep\((?!0\))", source)
         for node in _nodes(path)
-        if isinstance(node, ast.Call)
-        and ast.unparse(node.func) in ({"time.sleep"} if "testing" in path.parts else SLEEPS)
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ({"time.sleep"} if path in simulated else SLEEPS)
         if not (node.args and isinstance(node.args[0], ast.Constant) and node.args[0].value == 0)
     ]
     assert slept == []
