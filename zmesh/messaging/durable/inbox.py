@@ -357,7 +357,8 @@ class DurableInbox:
         now, run = self._runtime.clock(), dispatched.run
         if dispatched.next > dispatched.reported:
             dispatched.reported = dispatched.next
-            self._do(self.machine.handled(now, run, dispatched.next - 1, goes_on=not dispatched.is_over))
+            has_begun_next = not dispatched.is_over or dispatched.error is not None
+            self._do(self.machine.handled(now, run, dispatched.next - 1, goes_on=has_begun_next))
         if dispatched.error is not None:
             if not self._is_leaving:  # else the node stops its handlers, which is no fault of the message
                 self._do(self.machine.failed(now, run, dispatched.error))

@@ -1,0 +1,227 @@
+"""Who gets a durable message to a group, one rule at a time, on the virtual clock."""
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.messaging.durable.test_outbox import Sender, Worker, numbers
+from tests.testing.directed import directed
+from zmesh import MessageState
+from zmesh.messaging.durable.outbox import LEAST_AHEAD
+from zmesh.messaging.durable.recipients import SEEN_MS
+
+pytestmark = pytest.mark.computes
+
+GROUP, QUEUE = "jobs", "workers"
+HOUR_S = SEEN_MS / 1000
+
+
+async def member(node, agent_id, worker=None, group=GROUP, queue=None):
+    agent = await node.agent(agent_id, handler=worker or Worker())
+    await node.call(agent.join_group, group, queue=queue)
+    await asyncio.sleep(0.6)  # heartbeats tell of the agent, and of its queue
+    return agent
+
+
+async def copies(sender, group=GROUP):
+    """How many copies of a message to the group are stored."""
+    before = sender.node.statistics.durable_stored
+    try:
+        await sender.publish(group)
+    except zmesh.UnknownAgent:
+        return 0
+    return sender.node.statistics.durable_stored - before
+
+
+async def pair(mesh, **settings):
+    a, b = await mesh.node("a", **settings), await mesh.node("b", durable_attempts=1)
+    return await Sender.on(a), a, b
+
+
+async def go_away(mesh, node, agent, sender):
+    await node.leave()
+    await mesh.until(lambda: sender.node.network.registry.agent(agent.agent_id) is None, 2.0)
+
+
+# -- copies ------------------------------------------------------------------------------------------------------------
+
+
+@directed
+async def test_a_message_is_stored_for_all_members_or_for_none(mesh):
+    sender, a, b = await pair(mesh, durable_limit_bytes=1000)
+    for agent_id in (9, 10):
+        await member(b, agent_id)
+    with pytest.raises(zmesh.JournalError, match="durable_limit_bytes"):
+        await sender.publish(GROUP, bytes(501))
+    await sender.handled(await sender.publish(GROUP, bytes(500)))
+    assert a.statistics.durable_stored == 2
+
+
+@directed
+async def test_a_receipt_is_as_far_as_the_last_copy_and_fails_with_any(mesh):
+    sender, a, b = await pair(mesh)
+    await a.call((await a.agent(8, handler=lambda message: None)).join_group, GROUP)
+    nine = await member(b, 9)
+    await sender.handled(await sender.publish(GROUP))
+    await go_away(mesh, b, nine, sender)
+    receipt = await sender.publish(GROUP, b"bad")
+    for wait in (receipt.sent, receipt.delivered, receipt.handled):
+        with pytest.raises(zmesh.RequestTimeout):
+            await a.call(wait, 0.2)
+    assert (receipt.is_delivered, receipt.state, receipt.cause) == (False, MessageState.QUEUED, "")
+    await b.start()
+    await member(b, 9)
+    with pytest.raises(zmesh.MessageFailed, match="ValueError: bad"):
+        await sender.handled(receipt)
+    assert (receipt.is_delivered, receipt.cause) == (True, "handler_error")
+
+
+@directed
+async def test_messages_that_are_published_together_keep_their_groups(mesh):
+    (sender, a, b), worker = await pair(mesh), Worker()
+    await member(b, 9, worker, "jobs.*")
+    groups = ["jobs.a", "jobs.b", "jobs.a"]
+    for _ in range(2):  # the second time nobody is asked for members, and all are stored in one turn
+        receipts = await a.call(lambda: asyncio.gather(*(sender.agent.publish(g, b"", durable=True) for g in groups)))
+        await sender.handled(*receipts)
+    assert [message.group for message in worker.messages[3:]] == groups
+
+
+@pytest.mark.parametrize("queue", [None, QUEUE])
+@directed
+async def test_a_publisher_gets_no_copy_of_its_own_message(mesh, queue):
+    a = await mesh.node("a")
+    sender = await Sender.on(a)
+    await a.call(sender.agent.join_group, GROUP, queue=queue)
+    assert await copies(sender) == 0
+
+
+@directed
+async def test_changes_of_members_count_at_once_and_after_a_restart(mesh):
+    sender, a, b = await pair(mesh)
+    nine = await member(b, 9)
+    assert (await copies(sender), await copies(sender, "other")) == (1, 0)
+    await member(b, 10, group="*")
+    assert (await copies(sender), await copies(sender, "other")) == (2, 1)
+    eleven = await member(b, 11, queue=QUEUE)
+    await b.call(nine.join_group, GROUP, queue=QUEUE)  # in place of its plain membership
+    assert await copies(sender) == 2
+    await b.call(nine.leave_group, GROUP)
+    await b.call(eleven.close)
+    await go_away(mesh, b, nine, sender)
+    await a.start()
+    assert await copies(await Sender.on(a)) == 1
+
+
+@directed
+async def test_a_member_that_a_new_policy_forbids_gets_no_copies(mesh):
+    sender, a, b = await pair(mesh)
+    await member(a, 8)
+    await member(b, 9)
+    assert await copies(sender) == 2
+    await a.call(a.network.apply_policy, b'[hub]\nnodes = ["a"]\nmay.do = "everything"\n')
+    assert await copies(sender) == 1
+
+
+# -- members that are away ---------------------------------------------------------------------------------------------
+
+
+@directed
+async def test_a_copy_waits_for_an_absent_member_as_long_as_the_setting_says(mesh):
+    sender, _, b = await pair(mesh, durable_absence_s=3.0)
+    nine = await member(b, 9)
+    await sender.handled(await sender.publish(GROUP))
+    await go_away(mesh, b, nine, sender)
+    receipt = await sender.publish(GROUP)
+    assert await mesh.until(lambda: receipt.cause == "expired", 4.0) == pytest.approx(3.0, abs=0.2)
+
+
+@directed
+async def test_a_member_is_forgotten_when_it_has_been_away_for_too_long(mesh):
+    sender, a, b = await pair(mesh, durable_absence_s=5 * HOUR_S)
+    nine = await member(b, 9)
+    assert await copies(sender) == 1
+    a.host.clock.step_wall(10 * HOUR_S)
+    assert await copies(sender) == 1  # it is here, and its absence counts from now
+    await go_away(mesh, b, nine, sender)
+    a.host.clock.step_wall(5.5 * HOUR_S)
+    assert await copies(sender) == 1, "it may have been here an hour longer than was noted"
+    a.host.clock.step_wall(HOUR_S)
+    assert await copies(sender) == 0
+
+
+@directed
+async def test_a_member_with_a_random_id_gets_copies_while_it_is_cut_off_and_none_when_it_is_gone(mesh):
+    sender, _, b = await pair(mesh)
+    agent = await member(b, None)
+    assert await copies(sender) == 1
+    with mesh.partition("b"):
+        await asyncio.sleep(3.0)
+        receipt = await sender.publish(GROUP)
+    await sender.handled(receipt, within_s=10.0)
+    await go_away(mesh, b, agent, sender)
+    assert await copies(sender) == 0
+
+
+# -- queues ------------------------------------------------------------------------------------------------------------
+
+
+@directed
+async def test_a_member_that_is_stuck_has_little_in_advance_and_others_do_the_rest(mesh):
+    (sender, a, b), quick = await pair(mesh), Worker()
+    await member(b, 9, Worker(stuck_at=b"0"), queue=QUEUE)
+    for payload in numbers(20):
+        await sender.publish(GROUP, payload)
+    await asyncio.sleep(1.0)
+    assert b.statistics.durable_kept == LEAST_AHEAD
+    await member(a, 8, quick, queue=QUEUE)
+    await asyncio.sleep(3.0)
+    assert sorted(quick.done, key=int) == numbers(20 - LEAST_AHEAD, LEAST_AHEAD)
+
+
+@directed
+async def test_a_quick_member_gets_more_in_advance(mesh):
+    sender, _, b = await pair(mesh)
+    await member(b, 9, worker := Worker(pause_s=0.05), queue=QUEUE)
+    for payload in numbers(60):
+        await sender.publish(GROUP, payload)
+    await asyncio.sleep(1.5)
+    assert 4 * LEAST_AHEAD < b.statistics.durable_kept - len(worker.done) <= 22
+
+
+@directed
+async def test_messages_to_a_queue_go_to_who_has_the_least_to_do_and_not_into_maintenance(mesh):
+    sender, a, b = await pair(mesh)
+    here, there = Worker(pause_s=0.1), Worker(pause_s=0.1)
+    await member(a, 8, here, queue=QUEUE)
+    await member(b, 9, there, queue=QUEUE)
+    await sender.handled(*await asyncio.gather(*(sender.publish(GROUP) for _ in range(4))))
+    assert (len(here.done), len(there.done)) == (2, 2)
+    await b.call(b.network.drain, 2.0)
+    await sender.handled(*await asyncio.gather(*(sender.publish(GROUP) for _ in range(4))))
+    assert (len(here.done), len(there.done)) == (6, 2)
+
+
+@directed
+async def test_what_has_not_left_for_a_silent_member_moves_long_before_what_it_has(mesh):
+    (sender, a, b), other = await pair(mesh, durable_takeover_s=6.0), Worker()
+    await member(b, 9, Worker(stuck_at=b"0"), queue=QUEUE)
+    receipts = [await sender.publish(GROUP, payload) for payload in numbers(LEAST_AHEAD + 1)]
+    await asyncio.sleep(0.2)
+    mesh.power_off("b")
+    await asyncio.sleep(3.0)
+    await member(a, 8, other, queue=QUEUE)
+    assert other.done == numbers(1, LEAST_AHEAD)
+    await sender.handled(*receipts, within_s=6.0)
+    assert sorted(other.done) == numbers(LEAST_AHEAD + 1)
+
+
+@directed
+async def test_a_publisher_that_leaves_gives_members_all_that_waits(mesh):
+    sender, a, b = await pair(mesh)
+    await member(b, 9, Worker(stuck_at=b"0"), queue=QUEUE)
+    for payload in numbers(20):
+        await sender.publish(GROUP, payload)
+    await a.leave()
+    assert b.statistics.durable_kept == 20

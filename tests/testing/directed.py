@@ -1,0 +1,125 @@
+"""Simulated nodes that do what a test tells them, so that a scenario reads from top to bottom.
+
+    @directed
+    async def test_it(mesh):
+        a, b = await mesh.node("a"), await mesh.node("b")
+        agent = await a.call(a.network.register_agent, 7)
+
+The test runs on the virtual clock. It may read a node at any time, and changes it only through ``call``.
+"""
+
+import asyncio
+import functools
+import inspect
+
+from zmesh import AgentNetwork
+from zmesh.testing import Simulation, direct, inspect_node
+
+LONGEST_S = 300.0  # simulated; a test that waits in vain fails then
+
+
+class DirectedNode:
+    """A host, and the network that its present process has joined."""
+
+    def __init__(self, simulation, name):
+        self.name = name
+        self.network = None
+        self._simulation = simulation
+        self._settings = {}
+        self._jobs = None
+
+    async def start(self, **settings):
+        """Start a process in place of the one that runs, with changed settings. Returns when it has joined."""
+        self._settings |= settings
+        self._joined = asyncio.get_running_loop().create_future()
+        if self.name in self._simulation.world.hosts:
+            self._simulation.restart(self.name)
+        else:
+            self._simulation.start(self.name, self._main)
+        await self._joined
+
+    async def _main(self, place):
+        self._jobs = asyncio.Queue()
+        self.network = AgentNetwork(place.network.config.with_changes(**self._settings), place.planes)
+        await self.network.join_network()
+        self._joined.set_result(None)
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task((await self._jobs.get())())
+
+    def call(self, function, *arguments, **options):
+        """Call a function in the node's process. Returns a future of its result, which is awaited there if need be."""
+        outcome = asyncio.get_running_loop().create_future()
+
+        async def job():
+            try:
+                result = function(*arguments, **options)
+                result = await result if inspect.isawaitable(result) else result
+            except Exception as error:  # noqa: BLE001  # it is raised in the test
+                outcome.done() or outcome.set_exception(error)
+            else:
+                outcome.done() or outcome.set_result(result)
+
+        self.host.call(lambda _now: self._jobs.put_nowait(job))
+        return outcome
+
+    def agent(self, *arguments, **options):
+        return self.call(self.network.register_agent, *arguments, **options)
+
+    def leave(self):
+        return self.call(self.network.leave_network)
+
+    def incidents(self, kind):
+        """The reasons of the incidents of a kind."""
+        return [incident.reason for incident in inspect_node(self.network).incidents_of(kind)]
+
+    @property
+    def host(self):
+        return self._simulation.host(self.name)
+
+    @property
+    def coordinator(self):
+        return self.network.coordinator
+
+    @property
+    def statistics(self):
+        return self.network.statistics()
+
+
+class DirectedMesh(Simulation):
+    def __init__(self):
+        super().__init__(0)
+        self.nodes = []
+
+    @property
+    def now(self):
+        return self.world.now
+
+    async def node(self, name, **settings):
+        """Start a node. Returns when it and the first node know each other."""
+        node = DirectedNode(self, name)
+        await node.start(**settings)
+        self.nodes.append(node)
+        first = self.nodes[0]
+        await self.until(lambda: knows(first, node) and knows(node, first), 5.0, f"{name} is in the mesh")
+        return node
+
+
+def knows(node, other):
+    return any(record.node_id == other.name for record in node.network.registry.records_up())
+
+
+def directed(test):
+    """Make a test of a coroutine function whose first argument is a ``DirectedMesh``."""
+
+    @functools.wraps(test)
+    def runs(**arguments):
+        mesh = DirectedMesh()
+        try:
+            direct(mesh.world, asyncio.wait_for(test(mesh, **arguments), LONGEST_S))
+            assert [reason for node in mesh.nodes for reason in node.incidents("internal_error")] == []
+        finally:
+            mesh.close()
+
+    runs.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
+    return runs
