@@ -1,0 +1,346 @@
+"""Singletons and periodic work, one rule at a time, on the virtual clock."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+import zmesh
+from tests.testing.directed import directed
+from zmesh.coordinator.singletons import TRUST_S, parse_interval, trust_s_of, with_term
+
+pytestmark = pytest.mark.computes
+
+STEP_S = 0.05
+TRUSTING = zmesh.Timings(dead_after_s=20.0)  # such a node relies on its lease for 6 s after each renewal
+
+
+async def hub_of(mesh, **settings):
+    """The first node, which holds the strong store."""
+    hub = await mesh.node("hub", **settings)
+    await hub.call(hub.network.state.strong("key").put, b"")
+    return hub
+
+
+class Work:
+    """Work that takes steps until it is cancelled, and then needs ``ending_s`` to end."""
+
+    def __init__(self, mesh, ending_s=0.0):
+        self._mesh, self._ending_s = mesh, ending_s
+        self.steps = []  # the node of each
+        self.begun = []  # the node of each term
+        self.began_at, self.stepped_at, self.ended_at = {}, {}, {}  # by node
+
+    def offer(self, node, **options):
+        async def work():
+            self.begun.append(node.name)
+            self.began_at[node.name] = self._mesh.now
+            try:
+                while True:
+                    self.steps.append(node.name)
+                    self.stepped_at[node.name] = self._mesh.now
+                    await asyncio.sleep(STEP_S)
+            except asyncio.CancelledError:
+                await asyncio.sleep(self._ending_s)
+                self.ended_at[node.name] = self._mesh.now
+                raise
+
+        return node.call(node.coordinator.singleton, "work", work, **options)
+
+    async def until_begun(self, *names, within_s=5.0):
+        await self._mesh.until(lambda: self.begun == list(names), within_s, f"{names} have begun")
+
+
+async def holder_and_next(mesh, work, **settings):
+    """The node "first" does the work, and the hub waits for it."""
+    hub, first = await hub_of(mesh), await mesh.node("first", **settings)
+    held = await work.offer(first)
+    await work.until_begun("first")
+    await work.offer(hub)
+    return first, held, hub
+
+
+# -- taking over -------------------------------------------------------------------------------------------------------
+
+
+@directed
+async def test_the_next_holder_waits_as_long_as_the_last_one_relies_on_its_lease(mesh):
+    work = Work(mesh)
+    await holder_and_next(mesh, work, timings=TRUSTING)
+    await asyncio.sleep(0.5)
+    cut_at = mesh.now
+    mesh.cut("first")
+    await work.until_begun("first", "hub", within_s=9.5)  # before the lease runs out
+    await asyncio.sleep(1.0)
+    assert cut_at + 4.0 < work.stepped_at["first"] < work.began_at["hub"]
+
+
+@pytest.mark.parametrize("fault", ["kill", "restart"])
+@directed
+async def test_work_of_a_process_that_has_ended_is_taken_over_before_its_lease_runs_out(mesh, fault):
+    work = Work(mesh)
+    first, _, _ = await holder_and_next(mesh, work)
+    ended_at = mesh.now
+    mesh.kill("first")
+    if fault == "restart":
+        await first.start()
+    await work.until_begun("first", "hub")
+    assert TRUST_S < work.began_at["hub"] - ended_at < 2.0
+
+
+@directed
+async def test_a_node_that_offers_work_later_clears_the_place_of_a_dead_holder(mesh):
+    work, hub, first = Work(mesh), await hub_of(mesh), await mesh.node("first")
+    await work.offer(first)
+    await work.until_begun("first")
+    mesh.kill("first")
+    await asyncio.sleep(2.5)
+    await work.offer(hub)
+    await work.until_begun("first", "hub", within_s=1.5)
+
+
+@directed
+async def test_stopped_work_moves_on_as_soon_as_it_has_ended_and_no_sooner(mesh):
+    work = Work(mesh, ending_s=1.0)
+    first, held, _ = await holder_and_next(mesh, work)
+    assert held.is_running
+    await first.call(held.stop)
+    assert ("first" in work.ended_at, held.is_running, held.is_offered) == (True, False, False)
+    await work.until_begun("first", "hub")
+    assert 0 < work.began_at["hub"] - work.ended_at["first"] < TRUST_S / 2
+
+
+@directed
+async def test_work_pauses_while_its_lease_is_not_renewed_and_then_goes_on(mesh):
+    work = Work(mesh)
+    await hub_of(mesh)
+    await work.offer(await mesh.node("first"))
+    await work.until_begun("first")
+    for _ in range(4):  # together the pauses are longer than the node's patience
+        await asyncio.sleep(1.5)
+        assert mesh.now - work.stepped_at["first"] < 2 * STEP_S
+        with mesh.paused("hub"):
+            paused_at = mesh.now
+            await asyncio.sleep(1.4)
+            assert work.stepped_at["first"] < paused_at + TRUST_S
+    assert (work.begun, work.ended_at) == (["first"], {})
+
+
+@directed
+async def test_a_node_that_stays_cut_off_cancels_its_work_and_offers_it_again_later(mesh):
+    work = Work(mesh)
+    await hub_of(mesh)
+    held = await work.offer(await mesh.node("first"))
+    await work.until_begun("first")
+    with mesh.partition("first"):
+        await mesh.until(lambda: work.ended_at and not held.is_running, 3.0, "the work is cancelled")
+    await work.until_begun("first", "first", within_s=15.0)
+
+
+@directed
+async def test_work_that_outlasts_its_lease_is_reported_once(mesh):
+    work = Work(mesh, ending_s=6.0)
+    await hub_of(mesh)
+    first = await mesh.node("first")
+    await work.offer(first, ttl_s=4.0)
+    await work.until_begun("first")
+    mesh.cut("first")
+    await asyncio.sleep(3.0)
+    assert first.incidents("work_goes_on") == []
+    await mesh.until(lambda: work.ended_at, 10.0)
+    assert len(first.incidents("work_goes_on")) == 1
+
+
+@directed
+async def test_work_that_has_returned_is_done_while_its_node_is_there(mesh):
+    hub, first, done = await hub_of(mesh), await mesh.node("first"), []
+    for node in (first, hub):
+        await node.call(node.coordinator.singleton, "work", lambda name=node.name: done.append(name))
+    await asyncio.sleep(3.0)
+    assert done == ["first"]
+    await first.leave()
+    await mesh.until(lambda: done == ["first", "hub"], 1.0)
+
+
+@directed
+async def test_work_that_fails_is_begun_again_later_each_time(mesh):
+    hub, times = await hub_of(mesh), []
+
+    def fail():
+        times.append(mesh.now)
+        raise ValueError("no such printer")
+
+    await hub.call(hub.coordinator.singleton, "work", fail)
+    await mesh.until(lambda: len(times) == 4, 10.0)
+    assert [later - earlier for earlier, later in pairwise(times)] == pytest.approx([1.0, 2.0, 4.0], abs=0.2)
+    assert "ValueError: no such printer" in hub.incidents("work_failed")[0]
+
+
+@directed
+async def test_an_offer_that_is_cancelled_is_withdrawn(mesh):
+    hub, done = await hub_of(mesh), []
+
+    async def offer_and_cancel():
+        offering = asyncio.create_task(hub.coordinator.singleton("work", lambda: done.append(True)))
+        await asyncio.sleep(0)
+        offering.cancel()
+
+    await hub.call(offer_and_cancel)
+    await asyncio.sleep(1.0)
+    assert done == []
+
+
+@directed
+async def test_holders_of_locks_elections_and_work_are_listed(mesh):
+    hub = await hub_of(mesh)
+    lock = await hub.call(hub.coordinator.lock("door").acquire)
+    hub.call(hub.coordinator.lock("door").acquire)
+    await hub.call(hub.coordinator.every, 10, print, name="report")
+    await hub.call(hub.coordinator.keyed, "accounts", lambda key, state: None)
+    await asyncio.sleep(0.5)
+    door, report = sorted(await hub.call(hub.coordinator.holders), key=lambda holder: holder.name)
+    assert (door.kind, door.name, door.fencing_token, door.waiting) == ("lock", "door", lock.fencing_token, 1)
+    assert (report.kind, report.name, report.value, report.waiting) == ("work", "report", b"hub", 0)
+
+
+def test_the_time_of_trust_grows_with_the_patience_of_the_mesh():
+    assert [trust_s_of(dead_after_s) for dead_after_s in (1.0, 2.0, 8.0)] == pytest.approx([0.6, 0.6, 2.4])
+
+
+def test_work_gets_its_term_only_if_it_asks_for_it():
+    works = (lambda term: term, lambda: "none", lambda other="own": other, lambda **options: options)
+    assert [with_term(work)("term") for work in works] == ["term", "none", "own", {}]
+    for wrong, reason in (("work", "is a function"), (lambda: (yield), "has a 'yield'")):
+        with pytest.raises(zmesh.UsageError, match=reason):
+            with_term(wrong)
+
+
+# -- maintenance -------------------------------------------------------------------------------------------------------
+
+
+@directed
+async def test_a_node_in_maintenance_begins_no_work_until_that_is_over(mesh):
+    work, hub = Work(mesh), await hub_of(mesh)
+    await hub.call(hub.network.set_maintenance, True)
+    await work.offer(hub)
+    await asyncio.sleep(1.0)
+    assert work.begun == []
+    await hub.call(hub.network.set_maintenance, False)
+    await work.until_begun("hub", within_s=1.0)
+    await hub.call(hub.coordinator.singleton, "other", lambda: work.begun.append("other"))
+    await work.until_begun("hub", "other", within_s=1.0)
+
+
+@directed
+async def test_stopped_work_stays_stopped_after_maintenance(mesh):
+    work, hub = Work(mesh), await hub_of(mesh)
+    held = await work.offer(hub)
+    await work.until_begun("hub")
+    await hub.call(held.stop)
+    for is_on in (True, False):
+        await hub.call(hub.network.set_maintenance, is_on)
+        await asyncio.sleep(1.0)
+    assert work.begun == ["hub"]
+
+
+@directed
+async def test_a_drain_waits_until_work_has_ended(mesh):
+    work, hub = Work(mesh, ending_s=3.0), await hub_of(mesh)
+    await work.offer(hub)
+    await work.until_begun("hub")
+    left = await hub.call(hub.network.drain, 2.0)
+    assert (bool(left), left.work) == (True, 1)
+    assert not await hub.call(hub.network.drain, 2.0)
+    assert "hub" in work.ended_at
+
+
+@directed
+async def test_a_node_leaves_although_its_work_does_not_end(mesh, caplog):
+    work, hub = Work(mesh, ending_s=1000.0), await hub_of(mesh)
+    await work.offer(hub)
+    await work.until_begun("hub")
+    await hub.leave()
+    assert "this node leaves although its work has not ended: work" in caplog.text
+
+
+# -- periodic work -----------------------------------------------------------------------------------------------------
+
+
+class Runs(list):
+    """When a function has begun, in seconds since this was made. The first runs take ``durations_s``."""
+
+    def __init__(self, mesh, *durations_s):
+        self._mesh, self._since, self._durations_s = mesh, mesh.now, list(durations_s)
+
+    async def run(self):
+        self.append(self._mesh.now - self._since)
+        await asyncio.sleep(self._durations_s.pop(0) if self._durations_s else 0.0)
+
+    async def are_at(self, *times_s):
+        await self._mesh.until(lambda: len(self) >= len(times_s), times_s[-1] + 1.0, f"runs at {times_s}")
+        assert self == pytest.approx(times_s, abs=0.15)
+
+
+@directed
+async def test_runs_keep_their_beat_and_those_that_are_missed_are_left_out_and_counted(mesh):
+    hub = await hub_of(mesh)
+    runs = Runs(mesh, 0.5, 2.5)
+    await hub.call(hub.coordinator.every, "1s", runs.run)
+    await runs.are_at(1.0, 2.0, 5.0, 6.0)
+    (reason,) = hub.incidents("runs_left_out")
+    assert "left out 2 runs of run" in reason
+
+
+@directed
+async def test_a_run_that_fails_is_reported_and_the_next_one_is_in_time(mesh):
+    hub = await hub_of(mesh)
+    runs = Runs(mesh)
+
+    async def fail():
+        await runs.run()
+        raise ValueError("no paper")
+
+    await hub.call(hub.coordinator.every, 0.5, fail)
+    await runs.are_at(0.5, 1.0, 1.5)
+    assert hub.incidents("work_failed")[0] == "fail has failed: ValueError: no paper"
+
+
+@pytest.mark.parametrize(("leaves_at_s", "times_s"), [(2.7, (2.0, 4.0, 6.0)), (2.3, (2.0, 2.3, 4.0))])
+@directed
+async def test_the_next_node_keeps_the_beat_and_repeats_only_a_run_that_was_broken_off(mesh, leaves_at_s, times_s):
+    hub, first = await hub_of(mesh), await mesh.node("first")
+    await first.call(first.network.state.strong("key").get)  # it has found the store
+    runs = Runs(mesh, 0.5)
+    held = await first.call(first.coordinator.every, 2.0, runs.run)
+    await hub.call(hub.coordinator.every, 2.0, runs.run)
+    await asyncio.sleep(leaves_at_s)
+    await first.call(held.stop)
+    await runs.are_at(*times_s)
+
+
+@directed
+async def test_a_clock_that_is_set_back_delays_no_run(mesh):
+    hub = await hub_of(mesh)
+    runs = Runs(mesh)
+    held = await hub.call(hub.coordinator.every, 1.0, runs.run)
+    await runs.are_at(1.0)
+    hub.host.clock.step_wall(-3600.0)
+    await runs.are_at(1.0, 2.0, 3.0)
+    await asyncio.sleep(0.1)
+    await hub.call(held.stop)
+    hub.host.clock.step_wall(-3600.0)
+    runs = Runs(mesh)
+    await hub.call(hub.coordinator.every, 1.0, runs.run)
+    await runs.are_at(1.0, 2.0)
+    assert hub.incidents("runs_left_out") == []
+
+
+def test_intervals_are_seconds_or_have_a_unit():
+    seconds = {0.1: 0.1, "30s": 30, " 1.5 m": 90, "2h": 7200, "366d": 366 * 86_400, "1w": 7 * 86_400}
+    assert {interval: parse_interval(interval) for interval in seconds} == seconds
+
+
+@pytest.mark.parametrize("interval", [0.09, "367d", True, None, "10", "10ms", float("nan")])
+def test_other_intervals_are_refused(interval):
+    with pytest.raises(zmesh.UsageError, match="an interval is"):
+        parse_interval(interval)
