@@ -39,8 +39,8 @@ LAZY: Final = ("zmesh", "zmesh.security")  # their names are in a module ``api``
 # import. Public names that are in no list stand at the end of their page.
 TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "zmesh": {
-        "A node of the mesh": "AgentNetwork NetworkConfig Timings run event_loop_name NetworkInfo Incident Statistics "
-        "Durations NodeActivity Unfinished AuthorityMember NearbyMesh JoinRequest",
+        "A node of the mesh": "AgentNetwork NetworkConfig Timings run event_loop_name NetworkInfo Statistics "
+        "Durations NodeActivity Unfinished AuthorityMember NearbyMesh JoinRequest Incident IncidentKind",
         "Agents and messages": "Agent AgentMessage Capability Choice MessagePriority MessageType Overflow HealthCheck "
         "Receipt MessageState Retention MissedMessages",
         "Requests and streams": "RequestOptions Stream Progress resumable without_deadline",

@@ -173,22 +173,6 @@ def test_every_name_of_zmesh_exists(name: str) -> None:
     ] == []
 
 
-def test_every_kind_of_incident_is_one() -> None:
-    sources = "".join(source.read_text(encoding="utf-8") for source in (ROOT / "zmesh").rglob("*.py"))
-    table = text_of("docs/operate.md").partition("| you see | do this |")[2]
-    named = {each for row in table.splitlines() for each in re.findall(r"`(\w+)`", row.partition(" | ")[0])}
-    assert len(named) > 20
-    composed = re.findall(r'report\(f"(\w+)\{\w+\}(\w+)"', sources)
-
-    def reported(kind: str) -> bool:
-        return f'"{kind}"' in sources or any(kind.startswith(head) and kind.endswith(tail) for head, tail in composed)
-
-    assert [each for each in sorted(named) if not reported(each)] == []
-    literal = re.findall(r'\b_?(?:report|tell)\(\s*"(\w+)"', sources)
-    assert len(literal) > 20
-    assert sorted(set(literal) - named) == []
-
-
 # -- what `make docs` writes -------------------------------------------------------------------------------------------
 
 

@@ -144,10 +144,6 @@ class NobodyThere(UnknownAgent):
     """No node of the mesh answered."""
 
 
-# Incidents that explain why no node was found, such as a wrong clock.
-REFUSALS = ("refused_by_peer", "refused_certificate", "foreign_mesh")
-
-
 @contextlib.asynccontextmanager
 async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[AgentNetwork]:
     """Join the mesh, and yield the network once it has met a node.
@@ -160,7 +156,7 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
     try:
         if not await _has_met_somebody(network, timeout_s):
             for refusal in refusals:
-                if refusal.kind != "refused_certificate":
+                if refusal.kind != zmesh.IncidentKind.REFUSED_CERTIFICATE:
                     raise Refused(refusal.reason)
             raise NobodyThere(
                 silent_node(config)
@@ -175,8 +171,10 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
 
 
 async def _watch_refusals(network: AgentNetwork, refusals: list[Incident]) -> None:
+    """Collect the incidents that explain why no node was found, such as a wrong clock."""
+    kinds = zmesh.IncidentKind
     async for incident in network.incidents():
-        if incident.kind in REFUSALS:
+        if incident.kind in (kinds.REFUSED_BY_PEER, kinds.REFUSED_CERTIFICATE, kinds.FOREIGN_MESH):
             refusals.append(incident)
 
 

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 CONNECT_S: Final = 3.0
 LEAST_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
-SEARCHES: Final = ("nobody_answered", "nobody_found", "seed_unanswered")  # incidents of a node that looks for others
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
 PURPOSES: Final = ("introductions", "heartbeats", "messages", "groups")
 
@@ -108,9 +107,10 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     reached = {node.node_id for node in network.registry.nodes() if node.connection or node.has_left}
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
     for incident in latest_incidents(network.past_incidents(), reached, wanted):
-        if incident.kind == "foreign_mesh" and incident.source in addresses:
+        if incident.kind == zmesh.IncidentKind.FOREIGN_MESH and incident.source in addresses:
             continue  # ``other_mesh`` gives the advice, and the doctor itself may have caused the incident
-        if incident.kind == "messages_elsewhere" and not await asyncio.to_thread(_still_wait, network, incident.source):
+        is_elsewhere = incident.kind == zmesh.IncidentKind.MESSAGES_ELSEWHERE
+        if is_elsewhere and not await asyncio.to_thread(_still_wait, network, incident.source):
             continue
         yield incident_finding(incident)
     silent = [
@@ -225,17 +225,19 @@ def latest_incidents(
     ``wanted`` has the addresses that the user configured, and is None if this node is alone. Once the node has found
     others, a silent address that it only remembers is no fault: it may belong to a program that has ended.
     """
+    kinds = zmesh.IncidentKind
+    searches = (kinds.NOBODY_ANSWERED, kinds.NOBODY_FOUND, kinds.SEED_UNANSWERED)
     latest: dict[tuple[str, str], Incident] = {}
     for incident in incidents:
-        if incident.kind == "reinstated":  # other incidents may have resulted from the revocation
+        if incident.kind == kinds.REINSTATED:  # other incidents may have resulted from the revocation
             revoked = (
                 f"{incident.source} was taken out of the mesh",
                 f"belongs to {incident.source}, which was taken out",
             )
             latest = {key: each for key, each in latest.items() if not any(map(each.reason.__contains__, revoked))}
-        elif incident.kind == "one_sided" and incident.source in reached:
+        elif incident.kind == kinds.ONE_SIDED and incident.source in reached:
             continue
-        elif wanted is None or incident.kind not in SEARCHES or incident.source in wanted:
+        elif wanted is None or incident.kind not in searches or incident.source in wanted:
             latest[incident.kind, incident.source] = incident
     return list(latest.values())
 

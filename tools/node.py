@@ -314,7 +314,8 @@ async def _report_incidents(context: CommandContext, console: Console) -> None:
     async for incident in context.network.incidents():
         joining = (*context.network.config.bootstrap, *(request.host for request in context.join_requests))
         is_of_them = any(address in incident.source for address in joining)
-        if is_of_them and incident.kind in ("foreign_mesh", "refused_key") and not console.as_json:
+        is_refusal = incident.kind in (zmesh.IncidentKind.FOREIGN_MESH, zmesh.IncidentKind.REFUSED_KEY)
+        if is_of_them and is_refusal and not console.as_json:
             continue  # the two meshes are about to be joined by a code
         console.report(incident_report(incident))
 

@@ -34,6 +34,7 @@ from zmesh.errors import (
     UnknownAgent,
     UsageError,
 )
+from zmesh.incidents import Incident, IncidentKind
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.messages import StoredDeadLetters, once
@@ -61,7 +62,7 @@ from zmesh.model import (
     Overflow,
 )
 from zmesh.network import AgentNetwork
-from zmesh.node import AuthorityMember, Incident, NetworkInfo
+from zmesh.node import AuthorityMember, NetworkInfo
 from zmesh.process.loop import event_loop_name, run
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, RegistryEvent, RegistryEventKind, RegistryView
@@ -112,6 +113,7 @@ __all__ = [
     "HealthCheck",
     "Holder",
     "Incident",
+    "IncidentKind",
     "InternalError",
     "InvitationError",
     "JoinRequest",

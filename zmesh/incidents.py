@@ -1,56 +1,184 @@
-"""Incidents: refusals, dropped frames and faults that an operator should hear of."""
+"""Incidents: refusals, dropped frames and faults that an operator should hear of.
+
+Every part reports to an ``IncidentLog``. On the event loop that is ``NodeRuntime.incidents``. The sockets have logs of
+their own, whose incidents reach the loop as notices. All of them end in ``Node._report``.
+"""
 
 from __future__ import annotations
 
+import enum
 from collections import Counter
 from collections.abc import Callable
+from typing import Final
 
 from msgspec import Struct
 
-UNKNOWN = "an unknown address"
-MAX_REMEMBERED = 1024  # distinct (kind, source) pairs: strangers may use any number of addresses
+UNKNOWN: Final = "an unknown address"
+MAX_SOURCES: Final = 1024  # reported for each kind: strangers may use any number of addresses
 
 
-class IncidentNotice(Struct, frozen=True):
-    """A refusal, a dropped frame or a fault. Reported once for each kind and source."""
+class IncidentKind(enum.StrEnum):
+    """The kinds of incidents that zmesh reports. Compare ``Incident.kind`` to them with ``==``."""
 
-    kind: str
-    reason: str
+    # Finding other nodes
+    NOBODY_ANSWERED = "nobody_answered"  # no node answered at the given addresses while this node joined
+    NOBODY_FOUND = "nobody_found"  # no node answers at the remembered addresses of members
+    SEED_UNANSWERED = "seed_unanswered"  # a given address does not answer, and is tried again
+    DISCOVERY_FAILED = "discovery_failed"  # a way to find other nodes does not work
+    ADDRESSES_UNREADABLE = "addresses_unreadable"  # the file with the addresses of members cannot be read
+    ADDRESSES_NOT_STORED = "addresses_not_stored"  # the file with the addresses of members cannot be written
+    OTHER_MESH = "other_mesh"  # another mesh is nearby, or a peer sent a ruling or a policy of another mesh
+    FOREIGN_MESH = "foreign_mesh"  # the program at an address is not a node of this mesh
+
+    # Connections
+    ONE_SIDED = "one_sided"  # a peer reaches this node, but this node cannot reach the peer
+    CANNOT_CONNECT = "cannot_connect"  # no connection for messages to a peer can be made now
+    NO_MORE_FILES = "no_more_files"  # the process has reached its limit of open files
+    NO_UNIX_SOCKET = "no_unix_socket"  # nodes of this machine must reach this one over TCP
+    NO_TLS = "no_tls"  # this node has no certificate for TLS, and gets messages over ZeroMQ
+    REFUSED_BY_PEER = "refused_by_peer"  # another node refused this one
+    REFUSED_KEY = "refused_key"  # a client has a key without a certificate, or expects another key here
+    REFUSED_CERTIFICATE = "refused_certificate"  # a peer's certificate is not valid in this mesh
+    REFUSED_MECHANISM = "refused_mechanism"  # a client speaks ZeroMQ, but not CURVE
+    REFUSED_DOMAIN = "refused_domain"  # a client connected to a socket that is not one of zmesh's
+    REFUSED_INTRODUCTION = "refused_introduction"  # this node refused a node that introduced itself
+    REFUSED_UNIX_CONNECTION = "refused_unix_connection"  # a process of this machine did not prove that it is a member
+    REFUSED_TLS_CONNECTION = "refused_tls_connection"  # a client of the TLS port did not prove that it is a member
+    MALFORMED_HANDSHAKE = "malformed_handshake"  # a client does not speak ZeroMQ
+    ABANDONED_HANDSHAKE = "abandoned_handshake"  # a client hung up during the handshake
+    SILENT_CONNECTION = "silent_connection"  # a client connected and sent nothing
+    UNKNOWN_SENDER = "unknown_sender"  # a control frame came from a node that is not admitted
+
+    # Members, certificates and the policy
+    DUPLICATE_NAME = "duplicate_name"  # two running nodes have one name
+    SUPERSEDED = "superseded"  # the mesh knows a later start of a node with this name
+    RENUMBERED = "renumbered"  # the mesh remembered a later start of this node, which took a greater incarnation
+    RENUMBERING_FAILED = "renumbering_failed"  # this node needs a greater incarnation, and cannot store it
+    RECORD_TOO_LARGE = "record_too_large"  # this node's agents do not fit into its record
+    VIEW_TOO_LARGE = "view_too_large"  # news about members does not fit into a control frame
+    WRONG_CLOCK = "wrong_clock"  # the clocks of two machines differ by minutes
+    ENROLMENT_FAILED = "enrolment_failed"  # a machine with a join string could not be admitted
+    CERTIFICATE_EXPIRES = "certificate_expires"  # this machine's certificate ends soon, or has ended
+    EXPIRED_CERTIFICATE = "expired_certificate"  # a peer's certificate has ended, so the peer is refused
+    RENEWAL_FAILED = "renewal_failed"  # this node's certificate could not be renewed
+    RENEWAL_REFUSED = "renewal_refused"  # this node did not renew the certificate of another machine
+    UNUSABLE_CERTIFICATE = "unusable_certificate"  # the gateway cannot use its changed certificate file
+    REVOKED = "revoked"  # a node was taken out of the mesh
+    REINSTATED = "reinstated"  # a revoked node may join again
+    RULINGS_NOT_STORED = "rulings_not_stored"  # revocations could not be written to the disk
+    POLICY_NOT_UNDERSTOOD = "policy_not_understood"  # the mesh's policy needs a newer zmesh; the previous one stays
+
+    # The audit log
+    AUDIT_FAILED = "audit_failed"  # the audit log cannot be written
+    AUDIT_RESTORED = "audit_restored"  # the audit log is written again
+    AUDIT_CHANGED = "audit_changed"  # a peer has countersigned other entries than this node's audit log has
+    AUDIT_REWOUND = "audit_rewound"  # a peer's audit log no longer has what this node has countersigned
+
+    # Agents, messages and work
+    BLOCKED = "blocked"  # a handler has blocked the event loop for seconds
+    STOOD_STILL = "stood_still"  # the whole process did not run for seconds
+    INTERNAL_ERROR = "internal_error"  # a background task failed because of a bug in zmesh
+    SHARED_AGENT_ID = "shared_agent_id"  # two nodes have an agent with the same id
+    LAGGING_SUBSCRIBER = "lagging_subscriber"  # a peer cannot keep up with this node's group messages
+    TOO_MANY_GROUPS = "too_many_groups"  # a peer publishes to more groups than this node can follow
+    DEAD_LETTER = "dead_letter"  # the handler of a durable message has failed too often
+    DEAD_LETTER_DROPPED = "dead_letter_dropped"  # the oldest dead letters were deleted because of the limit
+    INBOX_FULL = "inbox_full"  # received durable messages have reached their limit of bytes
+    JOURNAL_FAILED = "journal_failed"  # the file with durable messages cannot be used
+    MESSAGES_ELSEWHERE = "messages_elsewhere"  # durable messages wait in the journal of a node that does not run
+    WORK_FAILED = "work_failed"  # a singleton or periodic work has raised an error
+    WORK_GOES_ON = "work_goes_on"  # work was cancelled and does not end, so it may be done twice
+    INTERVAL_DIFFERS = "interval_differs"  # two nodes offer periodic work of one name at different intervals
+    SHARED_WORK_NAME = "shared_work_name"  # two nodes offer periodic work of one name from different files
+    RUNS_LEFT_OUT = "runs_left_out"  # runs of periodic work were skipped
+
+    # Shared state
+    STATE_NOT_STORED = "state_not_stored"  # shared state cannot be written to the disk
+    CLOCK_SKEW = "clock_skew"  # a write has a time far ahead of this node's clock
+    DISK_SET_BACK = "disk_set_back"  # other nodes have writes of this node that its own disk lacks
+    STRONG_FAILED = "strong_failed"  # this node cannot keep its copy of the strong store
+    STRONG_DAMAGED = "strong_damaged"  # this node's copy of the strong store is damaged, so the node does not vote
+    STRONG_FOUNDER_ABSENT = "strong_founder_absent"  # no node that holds the strong store can be reached
+    STRONG_STORE_DIFFERS = "strong_store_differs"  # a peer uses another strong store than this node
+
+    # Damaged files: the causes of ``JournalLoss``
+    CORRUPT_MESSAGE = "corrupt_message"  # a stored message fails its checksum, and is moved to the table ``damaged``
+    CORRUPT_ATTEMPTS = "corrupt_attempts"  # a count of attempts fails its checksum, and starts again at 0
+    CORRUPT_MEMBERS = "corrupt_members"  # the stored members of a durable group are damaged, and are asked again
+    CORRUPT_JOURNAL = "corrupt_journal"  # a whole file was unreadable, and was renamed
+    CORRUPT_SHARD = "corrupt_shard"  # a shard of shared state was damaged, and is restored from its replicas
+    CORRUPT_LOG = "corrupt_log"  # the strong store's file was damaged: the node does not vote until it is readmitted
+    REPAIRED_STREAM = "repaired_stream"  # one of two copies of a stream's last number was damaged; nothing is lost
+    REPAIRED_HARD_STATE = "repaired_hard_state"  # one of two copies of a term and a vote was damaged; nothing is lost
+
+    # A peer broke the wire specification: the reasons of ``ProtocolViolation``
+    WRONG_VERSION = "wrong_version"  # a peer speaks another version of the protocol
+    OVERSIZE_FRAME = "oversize_frame"  # a control frame is larger than allowed
+    OVERSIZE_MESSAGE = "oversize_message"  # a message is larger than this node accepts
+    CHUNK_OUT_OF_ORDER = "chunk_out_of_order"  # a part of a large message does not follow the previous part
+    OVERLAPPING_FRAME = "overlapping_frame"  # a frame has both old and new records
+    OVERDRAWN_STREAM = "overdrawn_stream"  # an item of a stream came without credit
+    IMPOSSIBLE_ACK = "impossible_ack"  # a peer acknowledged records that were not sent, or a part of a frame
+    IMPOSSIBLE_KEPT = "impossible_kept"  # a peer claims to have stored durable messages that were not sent
+    IMPOSSIBLE_MATCH = "impossible_match"  # a replica claims a longer log than the leader has
+    TOO_MANY_WATCHES = "too_many_watches"  # a peer watches more strong keys than allowed
+    NO_STRONG_STORE = "no_strong_store"  # a peer asked this node for a strong store that it does not hold
+    FORGED_BROADCAST = "forged_broadcast"  # a broadcast has no valid signature of its origin
+    FORGED_POLICY = "forged_policy"  # a policy has a false signature
+    FORGED_RECORD = "forged_record"  # a node's record belongs to another node, or to another start
+    FORGED_RULING = "forged_ruling"  # a ruling has no valid signature of the authority
+    MALFORMED_FRAME = "malformed_frame"  # a frame cannot be decoded, or is out of place
+    MALFORMED_NOTE = "malformed_note"  # a note from node to node cannot be decoded
+    MALFORMED_POST = "malformed_post"  # a durable message cannot be decoded
+    MALFORMED_TREE = "malformed_tree"  # a message of the broadcast trees is invalid
+    MALFORMED_POLICY = "malformed_policy"  # a signed policy cannot be decoded
+    MALFORMED_RULING = "malformed_ruling"  # a ruling of the authority is invalid
+    MALFORMED_STATE = "malformed_state"  # a message about shared state names an unknown service
+    MALFORMED_CAUSES = "malformed_causes"  # the history of causal writes cannot be decoded
+    MALFORMED_ANTI_ENTROPY = "malformed_anti_entropy"  # a message between replicas of shared state is invalid
+    MALFORMED_STRONG = "malformed_strong"  # a request to the strong store, or its answer, is invalid
+    MALFORMED_RAFT = "malformed_raft"  # a message between replicas of the strong store is invalid
+    MALFORMED_CONFIGURATION = "malformed_configuration"  # a list of the strong store's voters cannot be decoded
+
+
+class Incident(Struct, frozen=True, kw_only=True):
+    """A refusal or a fault. It is reported once for each kind and source; the counters have the total."""
+
+    kind: str  # the value of an ``IncidentKind``, or the word that a program gave to ``report_incident``
+    reason: str  # what happened, and what to do
     source: str  # a node's name, or an address
-    count: int  # how many of this kind there have been, this one included
+    count: int  # how many incidents of this kind there had been, this one included
+    at_ms: int = 0  # the time, in ms since the epoch
 
 
 class IncidentLog:
-    """Counts every incident, and reports the first of each kind and source. Its memory is limited."""
+    """Counts every incident, and reports the first of each kind and source. Used on one thread."""
 
-    def __init__(self, notify: Callable[[IncidentNotice], None]) -> None:
+    def __init__(self, notify: Callable[[Incident], None]) -> None:
         self._notify = notify
-        self._counts: Counter[str] = Counter()
-        self._told: dict[tuple[str, str], None] = {}  # kinds and sources
-        self._told_kinds: set[str] = set()
-        self._nameless: dict[str, str] = {}  # reasons, by kind
+        self._counts: Counter[IncidentKind] = Counter()
+        self._told: dict[IncidentKind, dict[str, None]] = {}  # sources, by kind: no flood of one kind hides another
+        self._nameless: dict[IncidentKind, str] = {}  # reasons, by kind
 
-    def report(self, kind: str, source: str, reason: str) -> bool:
-        """Count an incident, and report it if it is new. Returns whether it is new.
+    def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False) -> bool:
+        """Count an incident, and report it if it is new. Returns whether it was reported.
 
-        ``kind`` must not come from a peer.
+        A caller that knows itself what is news passes ``always``: its incident stands alone, and is not counted.
         """
+        if always:
+            self._notify(Incident(kind=kind.value, reason=reason, source=source, count=1))
+            return True
         self._counts[kind] += 1
         return self._tell(kind, source, reason)
 
-    def settle(self, kind: str, machine: str) -> None:
-        """Forget the reports of one kind about a machine's nodes, because the cause has ended.
+    def settle(self, kind: IncidentKind, machine: str) -> None:
+        """Forget the reports of one kind about a machine's nodes, so that a new incident is reported again."""
+        told = self._told.get(kind, {})
+        for source in [source for source in told if source.partition("/")[0] == machine]:
+            del told[source]
 
-        A new incident is reported again.
-        """
-        for each in [each for each in self._told if each[0] == kind and each[1].partition("/")[0] == machine]:
-            del self._told[each]
-
-    def report_nameless(self, kind: str, reason: str) -> None:
-        """Count an incident with an unknown source.
-
-        ``review`` reports it unless one of its kind was reported before.
-        """
+    def report_nameless(self, kind: IncidentKind, *, reason: str) -> None:
+        """Count an incident with an unknown source. ``review`` reports it, unless its kind was reported before."""
         self._counts[kind] += 1
         self._nameless.setdefault(kind, reason)
 
@@ -58,17 +186,17 @@ class IncidentLog:
         """Report the incidents that ``report_nameless`` has stored. Call this regularly."""
         while self._nameless:
             kind, reason = self._nameless.popitem()
-            if kind not in self._told_kinds:
+            if kind not in self._told:
                 self._tell(kind, UNKNOWN, reason)
 
     def counts(self) -> dict[str, int]:
         """The number of incidents of each kind. Safe in any thread."""
-        return dict(self._counts)
+        return {kind.value: count for kind, count in dict(self._counts).items()}
 
-    def _tell(self, kind: str, source: str, reason: str) -> bool:
-        is_new = (kind, source) not in self._told and len(self._told) < MAX_REMEMBERED
+    def _tell(self, kind: IncidentKind, source: str, reason: str) -> bool:
+        told = self._told.setdefault(kind, {})
+        is_new = source not in told and len(told) < MAX_SOURCES
         if is_new:
-            self._told[kind, source] = None
-            self._told_kinds.add(kind)
-            self._notify(IncidentNotice(kind, reason, source, self._counts[kind]))
+            told[source] = None
+            self._notify(Incident(kind=kind.value, reason=reason, source=source, count=self._counts[kind]))
         return is_new

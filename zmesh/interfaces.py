@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from zmesh.core.membership.messages import MemberEvent
 from zmesh.errors import ProtocolViolation
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import Incident
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.statistics import Counters
 
@@ -230,7 +230,7 @@ class PolicyNotice(Struct, frozen=True):
     order: PolicyOrder
 
 
-ControlNotice = PeerNotice | IncidentNotice | RenumberNotice | ExpelledNotice | PolicyNotice
+ControlNotice = PeerNotice | Incident | RenumberNotice | ExpelledNotice | PolicyNotice
 
 
 class HandledElsewhere(Exception):

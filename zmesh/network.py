@@ -10,13 +10,15 @@ from contextlib import aclosing, contextmanager
 from types import TracebackType
 from typing import Final, Self
 
+from msgspec.structs import replace
+
 from zmesh.config import NetworkConfig, parse_peer_addresses
 from zmesh.coordinator.coordination import Coordination
 from zmesh.coordinator.coordinator import Unfinished
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
 from zmesh.errors import ConfigurationError, InvitationError, NotJoined, UsageError
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import Incident
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.delivery_status import Receipt
@@ -25,8 +27,8 @@ from zmesh.messaging.handlers import Handler
 from zmesh.messaging.mailbox import DEFAULT_LIMIT
 from zmesh.messaging.routing import RouteInfo
 from zmesh.messaging.why import Explanation, explain
-from zmesh.model import AgentMessage, Capability, DistributedState, Overflow
-from zmesh.node import AuthorityMember, Incident, NetworkInfo, Node, incident_of
+from zmesh.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
+from zmesh.node import AuthorityMember, NetworkInfo, Node
 from zmesh.planes import Planes
 from zmesh.process.loop import finished
 from zmesh.registry.health import HealthCheck
@@ -562,7 +564,7 @@ class AgentNetwork:
 
         ``kind`` is a fixed word with underscores, and ``reason`` says what happened and what to do.
         """
-        self._report(IncidentNotice(kind, reason, source, 1))
+        self._report(Incident(kind=kind, reason=reason, source=source, count=1))
 
     def _is(self, node: Node) -> bool:
         return self._node is node
@@ -585,9 +587,10 @@ class AgentNetwork:
         await self.wait_for_news()
         return self._own
 
-    def _report(self, notice: IncidentNotice) -> None:
-        logger.warning("%s: %s (%s)", notice.kind, notice.reason, notice.source)
-        self._past_incidents.append(incident := incident_of(notice))
+    def _report(self, incident: Incident) -> None:
+        logger.warning("%s: %s (%s)", incident.kind, incident.reason, incident.source)
+        wall_ms, _ = message_sources.get()
+        self._past_incidents.append(incident := replace(incident, at_ms=wall_ms()))
         self._incidents.emit(incident)
 
     def __repr__(self) -> str:

@@ -20,14 +20,14 @@ from zmesh.coordinator.partitions import Partitions
 from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
-from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import endpoint_of
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.durable.messages import DurableMessages, report_messages_elsewhere
 from zmesh.messaging.link import Link
-from zmesh.model import NodeStatus, message_sources
+from zmesh.model import NodeStatus
 from zmesh.monitoring.activity import MeshActivity
 from zmesh.monitoring.audit_search import AuditSearch
 from zmesh.monitoring.auditor import Auditor
@@ -61,21 +61,6 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     has_policy: bool = False  # without a policy in force, every node may do everything
 
 
-class Incident(msgspec.Struct, frozen=True, kw_only=True):
-    """A refusal or a fault. It is reported once for each kind and source; the counters have the total."""
-
-    kind: str  # a fixed word, such as ``foreign_mesh``; docs/operate.md lists them
-    reason: str  # what happened, and what to do
-    source: str  # a node's name, or an address
-    count: int  # how many incidents of this kind there had been, this one included
-    at_ms: int = 0  # the time, in ms since the epoch
-
-
-def incident_of(notice: IncidentNotice) -> Incident:
-    wall_ms, _ = message_sources.get()
-    return Incident(kind=notice.kind, reason=notice.reason, source=notice.source, count=notice.count, at_ms=wall_ms())
-
-
 class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
     """A node that can admit machines, renew their certificates, and remove them from the mesh."""
 
@@ -89,8 +74,13 @@ SETTLING_HEARTBEATS: Final = 2  # the first heartbeat after a change may be lost
 MAX_INVITATION_ADDRESSES: Final = 16
 MAX_NEIGHBOURS: Final = 8  # on this machine, dialled at the start. One is enough, but some may be shutting down
 JOIN_PATIENCE_S: Final = 3.0  # how long join_network waits for a given address; discovery continues after it
-ANSWERS: Final = frozenset(  # incidents that prove that a node answered
-    ("refused_by_peer", "refused_certificate", "foreign_mesh", "malformed_frame", "duplicate_name", "superseded")
+ANSWERS: Final = (  # incidents that prove that a node answered
+    IncidentKind.REFUSED_BY_PEER,
+    IncidentKind.REFUSED_CERTIFICATE,
+    IncidentKind.FOREIGN_MESH,
+    IncidentKind.MALFORMED_FRAME,
+    IncidentKind.DUPLICATE_NAME,
+    IncidentKind.SUPERSEDED,
 )
 
 
@@ -102,13 +92,14 @@ class Node:
         config: NetworkConfig,
         planes: Planes,
         credentials: NodeCredentials,
-        report: Callable[[IncidentNotice], None],
+        report: Callable[[Incident], None],
     ) -> None:
         """Open the planes. Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open."""
         self.config = config
         self.is_leaving = False
         self.credentials = credentials
         self._tell_user = report
+        self._incidents = IncidentLog(self._report)
         self._settling_s = SETTLING_HEARTBEATS * config.effective_timings.heartbeat_interval_s
         self._loop = asyncio.get_running_loop()
         self.thread = LoopThread(self._loop)
@@ -132,7 +123,6 @@ class Node:
             credentials,
             self._link_to,
             lambda: self.control.statistics().incidents,
-            self._report,
             is_client=config.client,
         )
         self.audit_search = AuditSearch(self.plane, self.registry, credentials.audit, self._link_to)
@@ -163,15 +153,7 @@ class Node:
             self.auditor.control_notice,
             self._partitions,
         )
-        incidents = IncidentLog(self._report)
-        self.policy = MeshPolicy(
-            self.plane,
-            self.registry,
-            self.messenger,
-            self._link_to,
-            lambda kind, reason, source: incidents.report(kind, source, reason),
-            self._planes.policy(),
-        )
+        self.policy = MeshPolicy(self.plane, self.registry, self.messenger, self._link_to, self._planes.policy())
         self.pairing = self._make_pairing()
         self._search: Search | None = None
         self._peer_cache: PeerCache | None = None
@@ -181,13 +163,12 @@ class Node:
     def _identity(self) -> Identity:
         return self.credentials.identity
 
-    def _report(self, notice: IncidentNotice) -> None:
+    def _report(self, incident: Incident) -> None:
         """Record an incident in the audit log, and report it to the user. All incidents of this node pass here."""
-        self.auditor.incident(notice)
-        self._tell_user(notice)
+        self.auditor.incident(incident)
+        self._tell_user(incident)
 
     def _make_data_plane(self) -> DataPlane:
-        incidents = IncidentLog(self._report)  # reports each kind and source once, like the log of the control plane
         return DataPlane(
             loop=self._loop,
             carrier=self._planes.carrier,
@@ -196,7 +177,7 @@ class Node:
             window_bytes=self.config.window_bytes,
             max_message_bytes=self.config.max_message_bytes,
             idle_link_s=self.config.idle_link_s,
-            incident=lambda kind, reason, source: incidents.report(kind, source, reason),
+            incidents=self._incidents,
             peer_disconnected=self.control.disconnected,
             find=self.control.find,
             access=self.access,
@@ -225,13 +206,11 @@ class Node:
 
     def _make_durable(self) -> DurableMessages:
         config = self.config
-        incidents = IncidentLog(self._report)  # reports each kind and source once
         return DurableMessages(
             self.plane,
             self.credentials.journal,
             mesh=lambda: self.messenger.recipients,
             link_to=self._link_to,
-            report=lambda kind, reason, source: incidents.report(kind, source, reason),
             limit_bytes=config.durable_limit_bytes,
             inbox_limit_bytes=config.durable_inbox_limit_bytes,
             attempts=config.durable_attempts,
@@ -255,7 +234,6 @@ class Node:
         )
 
     def _make_shared(self) -> StateHost:
-        incidents = IncidentLog(self._report)
         return StateHost(
             self.plane,
             self.registry,
@@ -263,7 +241,6 @@ class Node:
             self.config,
             self._link_to,
             announce=lambda part: self._change_record(strong=part),
-            report=lambda kind, reason, source: incidents.report(kind, source, reason),
             peers=self.startup_peers,
         )
 
@@ -295,7 +272,7 @@ class Node:
             is_alone=self.credentials.is_alone,
             invite=self.invite,
             update_pairing_port=self._update_pairing_port,
-            report=self._report,
+            incidents=self._incidents,
             least_wait_s=self.plane.runtime.least_wait_s,
         )
 
@@ -380,7 +357,6 @@ class Node:
         return self.plane.links.link_to_incarnation(node_id, self.registry.incarnation_of(node_id))
 
     def _make_coordination(self) -> Coordination:
-        incidents = IncidentLog(self._report)
         return Coordination(
             self.shared.strong.client,
             self.plane,
@@ -388,7 +364,6 @@ class Node:
             self.messenger,
             self.config.request_timeout_s,
             self.config.effective_timings.dead_after_s,
-            lambda kind, reason, source: incidents.report(kind, source, reason),
             self._partitions,
         )
 
@@ -417,12 +392,12 @@ class Node:
         await self.durable.start()
         self.shared.start()
         if self.config.node_id is None and not self.config.client:
-            self.plane.runtime.spawn(report_messages_elsewhere(self.credentials.idle_journals, self.durable.report))
+            self.plane.runtime.spawn(report_messages_elsewhere(self.credentials.idle_journals, self._incidents))
         self._search = self._planes.new_search(
             self.record,
             self._given(),
             self._hosts_changed,
-            lambda way, reason: self._report(IncidentNotice("discovery_failed", reason, way, 1)),
+            self._incidents,
             self.pairing.heard,
         )
         await self._search.start()
@@ -433,7 +408,7 @@ class Node:
         renewing = self.credentials.keep_renewed(
             client=self.config.client,
             renewed=self._certificate_renewed,
-            report=self._report,
+            incidents=self._incidents,
             holders=self._authority_holders,
         )
         self._renewing = asyncio.create_task(renewing, name="zmesh renewal")
@@ -449,7 +424,7 @@ class Node:
             node_id=self.record.node_id,
             dial=self.control.dial,
             look=self._dial_neighbours,
-            report=self._report,
+            incidents=self._incidents,
             awaited=self.control.awaited,
             has_bootstrap=has_bootstrap,
         )
@@ -460,10 +435,10 @@ class Node:
         for neighbour in neighbours[:MAX_NEIGHBOURS]:
             self.control.dial([parse_peer_address(address) for address in neighbour.addresses], persistent=False)
 
-    def _take_incident(self, notice: IncidentNotice) -> None:
-        if notice.kind == "foreign_mesh":
-            self.pairing.refused_at(notice.source)
-        self._report(notice)
+    def _take_incident(self, incident: Incident) -> None:
+        if incident.kind == IncidentKind.FOREIGN_MESH:
+            self.pairing.refused_at(incident.source)
+        self._report(incident)
 
     async def wait_until_found(self, addresses: Sequence[str], *, allow_other_mesh: bool) -> None:
         """Wait up to ``JOIN_PATIENCE_S`` until a node answers at the given addresses, and then until it is met.
@@ -519,7 +494,8 @@ class Node:
         if not allow_other_mesh:
             raise InvitationError(how_to_join(address, mesh, by_program=True))
         if not mesh.door:  # if it has a door, this node asks there to be admitted, and shows a code
-            self._report(IncidentNotice("other_mesh", how_to_join(address, mesh, by_program=False), address, 1))
+            reason = how_to_join(address, mesh, by_program=False)
+            self._incidents.report(IncidentKind.OTHER_MESH, source=address, reason=reason, always=True)
 
     async def other_mesh_at(self, address: str) -> NearbyMesh | None:
         """See ``AgentNetwork.other_mesh_at``."""
@@ -534,11 +510,11 @@ class Node:
         return None if found is None else found[1]
 
     def _report_silence(self, given: Sequence[str]) -> None:
-        if not ANSWERS.isdisjoint(self.control.statistics().incidents):
+        if self.control.statistics().incidents.keys() & ANSWERS:
             return  # a node answered and refused, and the user was told why
         places = ", ".join(given)
         reason = f"no node has answered at {places} within {self._join_wait_s:g} s; this node keeps trying"
-        self._report(IncidentNotice("nobody_answered", reason, places, 1))
+        self._incidents.report(IncidentKind.NOBODY_ANSWERED, source=places, reason=reason, always=True)
 
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
         """End the work of this node, and deliver pending messages.
@@ -621,7 +597,7 @@ class Node:
             f"only to {owner}. Give each agent an id of its own, or register them without one: they can share a "
             "capability"
         )
-        self._report(IncidentNotice("shared_agent_id", reason, other, 1))
+        self._incidents.report(IncidentKind.SHARED_AGENT_ID, source=other, reason=reason, always=True)
 
     def _agents_changed(self, agents: tuple[AgentRecord, ...]) -> None:
         self._change_record(agents=agents)
@@ -634,11 +610,10 @@ class Node:
         """Take a greater incarnation, because the mesh remembers a later start of this node."""
         if above < self.record.incarnation:
             return
-        notice = take_later_number(self.credentials, above)
+        take_later_number(self.credentials, above, self._incidents)
         if self.credentials.incarnation != self.record.incarnation:
             self.plane.renumber(self.credentials.incarnation)
             self._change_record(incarnation=self.credentials.incarnation)
-        self._report(notice)
 
     def _certificate_renewed(self) -> None:
         self._change_record(certificate=self._identity.certificate, authority=self.credentials.authority_part())

@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol, Unpack
 from zmesh.config import NetworkConfig
 from zmesh.core.membership.messages import AuthorityPart, NodeRecord, RecordChanges
 from zmesh.discovery.addresses import Announcement
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import IncidentLog
 from zmesh.interfaces import Carrier, ControlNotice, Loads, Seal
 from zmesh.security import Authority, Identity, RunningNode, StateFiles
 from zmesh.security.administration import Administration
@@ -126,7 +126,7 @@ class NodeCredentials(Protocol):
         *,
         client: bool,
         renewed: Callable[[], None],
-        report: Callable[[IncidentNotice], None],
+        incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]],
     ) -> None:
         """Renew the certificate whenever it is due, until cancelled. ``holders`` returns the nodes that can renew it.
@@ -223,13 +223,10 @@ class OpenPlanes(Protocol):
         record: NodeRecord,
         addresses: Sequence[str],
         hosts_changed: Callable[[tuple[str, ...]], None],
-        failed: Callable[[str, str], None],
+        incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> Search:
-        """Search at these addresses, and in the ways that the configuration names.
-
-        ``failed(way, reason)`` is called if a way of discovery does not work, and ``nearby`` for nodes of other meshes.
-        """
+        """Search at these addresses, and in the configured ways. ``nearby`` is called for nodes of other meshes."""
 
     def start_control(self, record: NodeRecord) -> None:
         """Start the control plane, which announces ``record``."""

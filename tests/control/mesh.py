@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from zmesh.config import PRESETS, Timings
 from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import Incident
 from zmesh.interfaces import ControlNotice, PeerNotice, RenumberNotice
 from zmesh.model import now_ms
 from zmesh.security import Authority, Identity, Keystore, NodeKeys, Verifier
@@ -180,8 +180,8 @@ class Node:
     def _peer_notices(self, name: str) -> list[PeerNotice]:
         return [n for n in list(self.notices) if isinstance(n, PeerNotice) and n.event.record.node_id == name]
 
-    def incidents(self, kind: str | None = None) -> list[IncidentNotice]:
-        return [n for n in list(self.notices) if isinstance(n, IncidentNotice) and kind in (None, n.kind)]
+    def incidents(self, kind: str | None = None) -> list[Incident]:
+        return [n for n in list(self.notices) if isinstance(n, Incident) and kind in (None, n.kind)]
 
     def sees(self, *others: Node) -> bool:
         return all(

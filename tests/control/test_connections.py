@@ -34,7 +34,7 @@ from zmesh.core.membership.messages import (
     ViewRequest,
     ViewUpdate,
 )
-from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.incidents import Incident, IncidentLog
 from zmesh.interfaces import ControlAddress
 from zmesh.model import now_ms
 from zmesh.security import Verifier
@@ -51,7 +51,7 @@ class Looking:
 
     links: ControlLinks
     allowed: AllowList
-    incidents: list[IncidentNotice]
+    incidents: list[Incident]
     now: float = 0.0
     met: list[Contact] = field(default_factory=list)
 
@@ -71,7 +71,7 @@ def looking(tmp_path: Path) -> Iterator[Looking]:
     reactor, mesh, allowed = Reactor(), Mesh(tmp_path, "lab"), AllowList()
     a, b = mesh.identity("a"), mesh.identity("b")
     allowed.admit(Verifier(a.mesh_id, a.authority_public).verify(b.certificate, now_ms()), b.certificate)
-    incidents: list[IncidentNotice] = []
+    incidents: list[Incident] = []
     yield Looking(
         ControlLinks(context, a, reactor, time.monotonic, lambda node_id: None, IncidentLog(incidents.append)),
         allowed,

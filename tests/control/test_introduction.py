@@ -20,6 +20,7 @@ from zmesh.control.connections import Resolver
 from zmesh.control.introduction import enrol, renew
 from zmesh.control.planes import CertificateRenewal
 from zmesh.errors import InvitationError
+from zmesh.incidents import IncidentLog
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder
 from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
@@ -158,7 +159,7 @@ class Member:
             self.claim,
             client=False,
             renewed=lambda: None,
-            report=lambda notice: self.incidents.append(notice.kind),
+            incidents=IncidentLog(lambda incident: self.incidents.append(incident.kind)),
             holders=lambda: [holder] if self.has_met_founder else [],
         )
 

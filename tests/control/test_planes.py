@@ -14,7 +14,7 @@ from tests.security.makers import DAY_MS, HOUR_MS, NOW, YEAR_MS, founded, identi
 from zmesh import InvitationError, NetworkConfig
 from zmesh.control import planes
 from zmesh.control.planes import WARNINGS_MS, CertificateRenewal, take_identity
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import Incident, IncidentLog
 from zmesh.model import now_ms
 from zmesh.security import IdentityLock, Keystore
 
@@ -92,7 +92,12 @@ async def test_a_founder_that_started_with_a_wrong_clock_is_right_soon_after_it_
     claim = keystore.claim("a", client=False, now_ms=clock[0])
     renewed = asyncio.Event()
     renewal = CertificateRenewal(
-        keystore, claim, client=False, renewed=renewed.set, report=lambda notice: None, clock=lambda: clock[0]
+        keystore,
+        claim,
+        client=False,
+        renewed=renewed.set,
+        incidents=IncidentLog(lambda incident: None),
+        clock=lambda: clock[0],
     )
     running = asyncio.create_task(renewal.run())
     await asyncio.to_thread(keystore.names)  # the first review goes on meanwhile; whether it has ended does not matter
@@ -118,7 +123,7 @@ async def test_a_certificate_that_has_ended_is_replaced_soon(
         membership.claim,
         client=False,
         renewed=renewed.set,
-        report=lambda notice: None,
+        incidents=IncidentLog(lambda incident: None),
         clock=lambda: ends + DAY_MS,
     )
     running = asyncio.create_task(renewal.run())
@@ -184,13 +189,13 @@ class Running:
         self.now = NOW
         self.claim: IdentityLock = keystore.claim(node_id, client=client, now_ms=NOW)
         self.shown: list[bytes] = []  # the certificates that the mesh was told of
-        self.incidents: list[IncidentNotice] = []
+        self.incidents: list[Incident] = []
         self._renewal = CertificateRenewal(
             keystore,
             self.claim,
             client=client,
             renewed=lambda: self.shown.append(self.claim.identity.certificate),
-            report=self.incidents.append,
+            incidents=IncidentLog(self.incidents.append),
             clock=lambda: self.now,
         )
 

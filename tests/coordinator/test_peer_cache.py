@@ -15,7 +15,7 @@ from zmesh.coordinator import coordinator
 from zmesh.coordinator.coordinator import DIALLED_AT_ONCE, MAX_REMEMBERED, PeerCache
 from zmesh.core.membership.messages import MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import Incident, IncidentLog
 from zmesh.model import now_ms
 from zmesh.registry.registry import Registry
 
@@ -37,7 +37,7 @@ class Case:
         self.registry = Registry(lambda name: None, now_ms)
         self.registry._add_self(_record("self"), "10.0.0.1", "")
         self.dialled: list[list[tuple[str, int]]] = []
-        self.reports: list[IncidentNotice] = []
+        self.reports: list[Incident] = []
         self.looks: list[bool] = []
         self.peer_cache = PeerCache(
             self.credentials,
@@ -45,7 +45,7 @@ class Case:
             node_id="self",
             dial=self._dial,
             look=lambda: self.looks.append(self.registry.is_alone),
-            report=self.reports.append,
+            incidents=IncidentLog(self.reports.append),
             awaited=set,
             has_bootstrap=has_bootstrap,
         )

@@ -11,6 +11,7 @@ from zmesh.config import without_secrets
 from zmesh.discovery.addresses import Announcement, machine_id
 from zmesh.discovery.search import Discovery
 from zmesh.errors import KeystoreError
+from zmesh.incidents import IncidentLog
 
 MESH = "5e" * 16
 _ports = count(7650, 10)
@@ -48,7 +49,7 @@ class Member:
             forget=self.dialled.difference_update,
             members=lambda: self.members,
             hosts_changed=lambda _: None,
-            failed=lambda _, reason: self.failed.append(reason),
+            incidents=IncidentLog(lambda incident: self.failed.append(incident.reason)),
             is_alone=self._is_alone,
             nearby=self.nearby.append,
         )

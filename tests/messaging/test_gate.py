@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from zmesh.core.membership.messages import AgentRecord
+from zmesh.incidents import IncidentLog
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.gate import UNKNOWN_S
 from zmesh.messaging.mailbox import Mailboxes
@@ -51,7 +52,9 @@ class Bench:
         self.access = AccessControl("here", self, lambda node, certificate: ())
         carrier: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
         loop = asyncio.get_running_loop()
-        self.runtime = NodeRuntime(loop, carrier, "here", 1, 4000, 4000, lambda *_: None, self.access)
+        self.runtime = NodeRuntime(
+            loop, carrier, "here", 1, 4000, 4000, IncidentLog(lambda incident: None), self.access
+        )
         mailboxes = Mailboxes(self.runtime)
         mailboxes.open(1, lambda message: self.heard.append(message.payload), 1, 9, Overflow.BLOCK)
         self.starter = mailboxes.handlers.starter

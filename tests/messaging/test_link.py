@@ -9,6 +9,7 @@ from typing import Any
 
 from tests.integration.meshes import PATIENCE_S
 from zmesh.errors import PeerLost
+from zmesh.incidents import IncidentLog
 from zmesh.interfaces import PeerAddress
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
@@ -65,7 +66,7 @@ class Bench:
             window_bytes=1 << 20,
             max_message_bytes=1 << 20,
             idle_link_s=60.0,
-            incident=lambda kind, reason, source: None,
+            incidents=IncidentLog(lambda incident: None),
             peer_disconnected=lambda node_id: None,
             find=lambda node_id: None,
         )

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.integration.meshes import until
+from zmesh.incidents import IncidentLog
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.local import LocalOutbox
 from zmesh.messaging.mailbox import Batch, Mailboxes
@@ -40,7 +41,7 @@ class Bench:
         self.now, self.is_read = 0.0, is_read
         loop = asyncio.get_running_loop()
         carrier: Any = SimpleNamespace(clock=self.clock, wall_ns=lambda: 0)
-        runtime = NodeRuntime(loop, carrier, "a", 1, 4000, 1 << 20, lambda kind, reason, source: None)
+        runtime = NodeRuntime(loop, carrier, "a", 1, 4000, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         mailboxes = Mailboxes(runtime)
         dispatcher = RecordDispatcher(runtime, mailboxes, Requests(loop, runtime.statistics, self.clock))

@@ -12,6 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from zmesh.errors import PeerLost, RequestTimeout
+from zmesh.incidents import IncidentLog
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.local import LocalOutbox
 from zmesh.messaging.mailbox import Mailboxes
@@ -28,7 +29,7 @@ class Bench:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.now = 0.0
         carrier: Any = SimpleNamespace(clock=lambda: self.now, wall_ns=lambda: 0)
-        runtime = NodeRuntime(loop, carrier, "a", 1, 1 << 20, 1 << 20, lambda kind, reason, source: None)
+        runtime = NodeRuntime(loop, carrier, "a", 1, 1 << 20, 1 << 20, IncidentLog(lambda incident: None))
         self.statistics = runtime.statistics
         self.requests = Requests(loop, runtime.statistics, runtime.clock)
         dispatcher = RecordDispatcher(runtime, Mailboxes(runtime), self.requests)

@@ -20,6 +20,7 @@ from zmesh.coordinator.keyed import KeyedAgents
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.singletons import TRUST_S, Singleton
 from zmesh.core.strong import HeldLease
+from zmesh.incidents import IncidentLog
 from zmesh.state.strong.guard import StrongGuard
 from zmesh.state.strong.store import Lock
 from zmesh.testing import LivenessFailure, Place, Simulation, between, direct, draw_scenario, run_trial
@@ -52,7 +53,7 @@ async def offer_singleton(
 ) -> Singleton:
     """Offer the work as a singleton."""
     store = node_of(network).shared.strong.client
-    one = Singleton("w", lambda _term: work(), store, network.node_id, TTL_S, TRUST_S, is_gone, print)
+    one = Singleton("w", lambda _term: work(), store, network.node_id, TTL_S, TRUST_S, is_gone, IncidentLog(print))
     one.begin()
     return one
 

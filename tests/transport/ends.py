@@ -12,7 +12,7 @@ import zmq
 from tests.control.mesh import Mesh
 from zmesh.control.admission import AllowList, ZapHandler
 from zmesh.errors import ProtocolViolation
-from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.incidents import Incident, IncidentLog
 from zmesh.interfaces import PeerAddress, SharedPlaneState, Transport
 from zmesh.model import now_ms
 from zmesh.security import Identity, Verifier
@@ -52,7 +52,7 @@ class End:
         self.identity, self.mesh = identity, mesh
         self.loop = asyncio.get_running_loop()
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self.incidents: list[IncidentNotice] = []
+        self.incidents: list[Incident] = []
         log = IncidentLog(self.incidents.append)
         self.allowed = AllowList()
         self.zap = ZapHandler(self.context, self.allowed, log, now_ms)
@@ -68,7 +68,7 @@ class End:
             self.bound.data,
             self.bound.publish,
             self.plane_state,
-            log.report,
+            log,
             uses_unix=unix_sockets,
             uses_tls=tls,
             tls_socket=self.tls_socket,

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from zmesh.core.membership.messages import Alive
 from zmesh.discovery.addresses import usable_addresses
-from zmesh.incidents import UNKNOWN, IncidentLog
+from zmesh.incidents import UNKNOWN, IncidentKind, IncidentLog
 from zmesh.security import CertificateRefused, RefusalReason, VerifiedCertificate, Verifier
 from zmesh.security.keys import z85_encode
 from zmesh.transport.zeromq import (
@@ -242,7 +242,7 @@ class ZapHandler:
             stranger = self.strangers.pop(key)
             if self.allowed.by_key(key) is None:
                 reason = f"a client of {stranger.domain} uses a key for which this node has seen no certificate"
-                self._incidents.report("refused_key", stranger.address, reason)
+                self._incidents.report(IncidentKind.REFUSED_KEY, source=stranger.address, reason=reason)
 
     def _answer(self, request: tuple[bytes, bytes], status: bytes, user_id: bytes) -> None:
         self.socket.send_multipart([request[0], b"", ZAP_VERSION, request[1], status, b"", user_id, b""])
@@ -267,9 +267,9 @@ class ZapHandler:
         domain, address = frames[4].decode("utf-8", "replace"), frames[5].decode("utf-8", "replace")
         address = address.removeprefix("::ffff:")  # the form of an IPv4 address on a dual-stack socket
         if frames[7] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[8]) != KEY_BYTES:
-            return self._refuse("refused_mechanism", address, f"a client of {domain} does not speak CURVE")
+            return self._refuse(IncidentKind.REFUSED_MECHANISM, address, f"a client of {domain} does not speak CURVE")
         if domain not in ZAP_DOMAINS:
-            return self._refuse("refused_domain", address, f"the domain {domain!r} is not one of zmesh's")
+            return self._refuse(IncidentKind.REFUSED_DOMAIN, address, f"the domain {domain!r} is not one of zmesh's")
         key = _in_z85(frames[8])
         if domain == ZAP_DOMAINS[0]:
             return self._accept(address, key)
@@ -288,7 +288,7 @@ class ZapHandler:
     def _decide_known(self, admitted: AdmittedNode, address: str) -> tuple[bytes, bytes]:
         if admitted.not_after_ms < self.now_ms():
             reason = f"the certificate of {admitted.node_id} has expired: renew it there by a new join string"
-            self._incidents.report("expired_certificate", admitted.node_id, reason)
+            self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=admitted.node_id, reason=reason)
             return self._retry_later()  # the certificate may be renewed, or this machine's clock corrected
         self._addresses_of.setdefault(admitted.curve_public, set()).add(address)
         if len(self._addresses_of) > MAX_KEYS:
@@ -307,19 +307,19 @@ class ZapHandler:
         self.refused += 1
         return RETRY, b""  # not final: the client may be admitted a moment later
 
-    def _refuse(self, kind: str, source: str, reason: str) -> tuple[bytes, bytes]:
+    def _refuse(self, kind: IncidentKind, source: str, reason: str) -> tuple[bytes, bytes]:
         self.refused += 1
-        self._incidents.report(kind, source, reason)
+        self._incidents.report(kind, source=source, reason=reason)
         return REFUSED, b""
 
 
 # -- connections that fail before ZAP is asked -------------------------------------------------------------------------
 
-_NO_CURVE = ("refused_mechanism", "it speaks ZeroMQ, but not CURVE")
-_OTHER_KEY = ("refused_key", "it expects another key here: a node of another mesh?")
-_MALFORMED = ("malformed_handshake", "it does not speak ZeroMQ")
-_SILENT = ("silent_connection", "it connected and sent nothing")
-_ABANDONED = ("abandoned_handshake", "it hung up in mid-handshake, as clients without CURVE do")
+_NO_CURVE = (IncidentKind.REFUSED_MECHANISM, "it speaks ZeroMQ, but not CURVE")
+_OTHER_KEY = (IncidentKind.REFUSED_KEY, "it expects another key here: a node of another mesh?")
+_MALFORMED = (IncidentKind.MALFORMED_HANDSHAKE, "it does not speak ZeroMQ")
+_SILENT = (IncidentKind.SILENT_CONNECTION, "it connected and sent nothing")
+_ABANDONED = (IncidentKind.ABANDONED_HANDSHAKE, "it hung up in mid-handshake, as clients without CURVE do")
 
 QUIET_S: Final = 5.0  # a node tries several connections at once and drops all but one, which is established by then
 MAX_UNFINISHED: Final = 256
@@ -354,7 +354,7 @@ class ListenerMonitor:
         self._addresses: dict[int, str] = {}  # of the open connections, by file descriptor
         self._unproven: set[int] = set()  # connections without a reported handshake
         self._failure: MonitorEvent | None = None
-        self.unfinished: dict[str, tuple[float, tuple[str, str]]] = {}  # by address: the time, and what the client did
+        self.unfinished: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}  # by address: when, and what happened
 
     def handle(self) -> None:
         """Handle the events of the socket."""
@@ -417,13 +417,13 @@ class ListenerMonitor:
         elif failure.event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             self.note_unfinished(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
 
-    def note_unfinished(self, address: str, what: tuple[str, str]) -> None:
+    def note_unfinished(self, address: str, what: tuple[IncidentKind, str]) -> None:
         if len(self.unfinished) < MAX_UNFINISHED:
             self.unfinished.setdefault(address, (time.monotonic(), what))
 
-    def _report(self, kind: str, what: str, address: str) -> None:
+    def _report(self, kind: IncidentKind, what: str, address: str) -> None:
         reason = f"a connection from {address or UNKNOWN} to port {self._port} was refused: {what}"
         if address:
-            self._incidents.report(kind, address, reason)
+            self._incidents.report(kind, source=address, reason=reason)
         else:  # the connection was closed before its address could be read
-            self._incidents.report_nameless(kind, reason)
+            self._incidents.report_nameless(kind, reason=reason)

@@ -23,7 +23,7 @@ from msgspec import Struct, field
 
 from zmesh.control.admission import AllowList
 from zmesh.core.membership.messages import Contact, ProbeOutcome
-from zmesh.incidents import IncidentLog
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import ControlAddress
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
@@ -344,7 +344,7 @@ class ControlLinks:
 
 def report_no_more_files(incidents: IncidentLog, own: str, peer: str, error: NoMoreFiles) -> None:
     """Report once that the node ``own`` cannot connect to a peer. The callers retry by themselves."""
-    incidents.report("no_more_files", own, f"no connection to {peer} can be made now: {error}")
+    incidents.report(IncidentKind.NO_MORE_FILES, source=own, reason=f"no connection to {peer} can be made now: {error}")
 
 
 # Host names are resolved on separate threads. libzmq would resolve them in its I/O thread, and delay every connection.

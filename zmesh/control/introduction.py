@@ -48,7 +48,7 @@ from zmesh.core.introduction import (
 from zmesh.core.membership.messages import Alive, Contact
 from zmesh.core.rulings import KeyNames, Standing
 from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
-from zmesh.incidents import IncidentLog
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import ControlAddress
 from zmesh.model import now_ms
 from zmesh.security import (
@@ -182,7 +182,8 @@ class IntroductionServer:
                 raise ProtocolViolation("malformed_frame", f"{len(frames) - 1} parts instead of one")
             message = decode_introduction(frames[1].bytes)
         except ProtocolViolation as violation:
-            self._incidents.report(violation.reason, source, f"an introduction from {source} was dropped: {violation}")
+            reason = f"an introduction from {source} was dropped: {violation}"
+            self._incidents.report(IncidentKind(violation.reason), source=source, reason=reason)
             return None
         key = str(frames[1].get("User-Id")).encode()
         if isinstance(message, IntroductionRequest):
@@ -191,7 +192,8 @@ class IntroductionServer:
             return self._answer_enrol(message, key, source)
         if isinstance(message, Renew):
             return self._answer_renew(message, key, source)
-        self._incidents.report("malformed_frame", source, f"{source} sent an answer to the introduction port")
+        reason = f"{source} sent an answer to the introduction port"
+        self._incidents.report(IncidentKind.MALFORMED_FRAME, source=source, reason=reason)
         return None
 
     def _answer_request(
@@ -236,7 +238,7 @@ class IntroductionServer:
             return self._reject("invitation", str(error), source)
         except KeystoreError as error:
             reason = f"a machine with a join string could not be let in: {error}"
-            self._incidents.report("enrolment_failed", source, reason)
+            self._incidents.report(IncidentKind.ENROLMENT_FAILED, source=source, reason=reason)
             return Rejection("authority_failed", "the machine with the authority cannot write its files: see its log")
         except ValueError:
             return self._reject("invitation", "the enrolment request has no proper CURVE key", source)
@@ -278,7 +280,8 @@ class IntroductionServer:
         except CertificateRefused as refusal:
             return self._reject(str(refusal.reason_code), str(refusal), source)
         except (KeystoreError, InvitationError) as error:
-            self._incidents.report("renewal_refused", source, f"a certificate could not be renewed: {error}")
+            reason = f"a certificate could not be renewed: {error}"
+            self._incidents.report(IncidentKind.RENEWAL_REFUSED, source=source, reason=reason)
             return Rejection("authority_failed", str(error)[:MAX_DETAIL])
         if len(self._renewed_at) >= MAX_RENEWED:
             self._renewed_at.clear()
@@ -286,7 +289,8 @@ class IntroductionServer:
         return SealedEnrolment(sealed, self._lacking(renew.rulings))
 
     def _reject(self, code: str, detail: str, source: str) -> Rejection:
-        self._incidents.report("refused_introduction", source, f"an introduction from {source} was refused: {detail}")
+        reason = f"an introduction from {source} was refused: {detail}"
+        self._incidents.report(IncidentKind.REFUSED_INTRODUCTION, source=source, reason=reason)
         return Rejection(code, detail)
 
 
@@ -566,7 +570,7 @@ class Introductions:
         ended_in = self._members.ended_in(contact) if refusal == "superseded" else 0
         why = HAS_ENDED if ended_in else _WHY[refusal]
         who = f"node {contact.node_id}" if ended_in else f"a second node that calls itself {contact.node_id}"
-        self._incidents.report(refusal, contact.node_id, f"{who} was refused: {why}")
+        self._incidents.report(IncidentKind(refusal), source=contact.node_id, reason=f"{who} was refused: {why}")
         return Rejection(refusal, why, ended_in)
 
     def ask_again(self) -> None:
@@ -593,7 +597,7 @@ class Introductions:
         try:
             answer = decode_answer(frame)
         except ProtocolViolation as violation:
-            self._refuse(dial, address, violation.reason, str(violation))
+            self._refuse(dial, address, IncidentKind(violation.reason), str(violation))
             return
         if isinstance(answer, Welcome | Rejection) and answer.rulings:
             self._members.learn_rulings(answer.rulings)
@@ -604,9 +608,9 @@ class Introductions:
         elif isinstance(answer, Rejection) and answer.code == "superseded":
             self._on_superseded(dial, address, answer)
         elif isinstance(answer, Rejection):
-            self._refuse(dial, address, "refused_by_peer", answer.detail, answer.code)
+            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
         else:
-            self._refuse(dial, address, "malformed_frame", "it is not an answer to an introduction")
+            self._refuse(dial, address, IncidentKind.MALFORMED_FRAME, "it is not an answer to an introduction")
 
     def _on_superseded(self, dial: int, address: tuple[str, int], answer: Rejection) -> None:
         """Handle a peer that remembers a later start of our name.
@@ -617,8 +621,8 @@ class Introductions:
             if len(self._to_ask_again) < MAX_ASKED_AGAIN:
                 self._to_ask_again[address] = None
             self._do(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
-        else:
-            self._refuse(dial, address, "refused_by_peer", answer.detail, answer.code)  # it may have ended just now
+        else:  # it may have ended just now
+            self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
 
     def _on_welcome(self, dial: int, address: tuple[str, int], welcome: Welcome) -> None:
         contact = welcome.contact
@@ -626,18 +630,18 @@ class Introductions:
             verified = self._verifier.verify(welcome.certificate, now_ms())
             self.allowed.check_key(verified)
         except CertificateRefused as refusal:
-            self._refuse(dial, address, "refused_certificate", str(refusal), str(refusal.reason_code))
+            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
             return
         refused = self._members.refuses(contact)
         if welcome.digest and verified.name == contact.node_id:
             self._add_rulings_from(contact.node_id)
         if verified.name != contact.node_id:
             reason = f"the certificate is for {verified.name}, not {contact.node_id}"
-            self._refuse(dial, address, "refused_certificate", reason)
+            self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
         elif refused == "self":
             self._do(self._dialler.rejected(self._clock(), dial, "self", ""))
         elif refused:
-            self._refuse(dial, address, refused, f"{contact.node_id}: {_WHY[refused]}", refused)
+            self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
         elif self._admission_delay.must_wait(self._clock(), contact.node_id):
             self._held.append((dial, address, welcome))
         else:
@@ -645,9 +649,9 @@ class Introductions:
             self._do(self._dialler.answered(self._clock(), dial, contact, address[0]))
             self._proved.clear()
 
-    def _refuse(self, dial: int, address: tuple[str, int], kind: str, reason: str, code: str = "") -> None:
+    def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
         where = endpoint(*address)
-        self._incidents.report(kind, where, f"the introduction at {where} failed: {reason}")
+        self._incidents.report(kind, source=where, reason=f"the introduction at {where} failed: {reason}")
         self._do(self._dialler.rejected(self._clock(), dial, code, reason))
 
     def _on_unresolved(self, dial: int, reason: str) -> None:
@@ -659,7 +663,8 @@ class Introductions:
             if self._hang_ups[dial] >= FAILURES_REPORTED:
                 where, failure = endpoint(*address), Failure.FOREIGN
                 self._foreign[where] = None
-                self._incidents.report("foreign_mesh", where, f"cannot join at {where}: {failure.value}")
+                reason = f"cannot join at {where}: {failure.value}"
+                self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)
         self._dialler.explain(dial, failure.value)
 
     # -- effects -----------------------------------------------------------------------------------------------------
@@ -679,7 +684,8 @@ class Introductions:
                 case SeedUnanswered(host, port, reason):
                     where = endpoint(host, port)
                     if self._foreign.pop(where, "") is not None:
-                        self._incidents.report("seed_unanswered", where, f"{where}: {reason}; it is tried again")
+                        reason = f"{where}: {reason}; it is tried again"
+                        self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
 
     def _succeed(self, contact: Contact, host: str, port: int) -> None:
         verified, certificate = self._proved[contact.node_id]

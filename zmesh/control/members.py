@@ -44,7 +44,7 @@ from zmesh.core.membership.messages import (
 from zmesh.core.membership.view import View
 from zmesh.core.rulings import Standing
 from zmesh.errors import KeystoreError, MessageTooLarge, ProtocolViolation
-from zmesh.incidents import IncidentLog
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import (
     ControlAddress,
     ControlNotice,
@@ -109,13 +109,15 @@ class MemberRulings:
         self._guard(lambda: self._rulings.note_members(certificates))
 
     def _refused(self, violation: ProtocolViolation) -> None:
-        self._incidents.report(violation.reason, self._own, f"a ruling was dropped: {violation}")
+        reason = f"a ruling was dropped: {violation}"
+        self._incidents.report(IncidentKind(violation.reason), source=self._own, reason=reason)
 
     def _guard(self, action: Callable[[], T]) -> T | None:
         try:
             return action()
         except KeystoreError as error:
-            self._incidents.report("rulings_not_stored", self._own, f"revocations could not be stored: {error}")
+            reason = f"revocations could not be stored: {error}"
+            self._incidents.report(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
             return None
 
 
@@ -231,11 +233,11 @@ class Members:
             return
         if admitted is None:
             reason = f"{sender} was silent for too long and must introduce itself again"
-            self._incidents.report("unknown_sender", sender, reason)
+            self._incidents.report(IncidentKind.UNKNOWN_SENDER, source=sender, reason=reason)
             return
         if admitted.not_after_ms < now_ms():
             reason = f"the certificate of {sender} has expired: renew it there by a new join string"
-            self._incidents.report("expired_certificate", sender, reason)
+            self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=sender, reason=reason)
             return
         self.received += 1
         self.heard_ms[sender] = now_ms()
@@ -245,7 +247,8 @@ class Members:
                 raise ProtocolViolation("malformed_frame", f"{len(frames) - 1} parts instead of one")
             message = decode_membership(frames[1].bytes)
         except ProtocolViolation as violation:
-            self._incidents.report(violation.reason, sender, f"a control frame from {sender} was dropped: {violation}")
+            reason = f"a control frame from {sender} was dropped: {violation}"
+            self._incidents.report(IncidentKind(violation.reason), source=sender, reason=reason)
             return
         self._outgoing.knows_us(sender)
         if type(message) is Heartbeat:
@@ -346,12 +349,11 @@ class Members:
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
         first, host = member.contact.introduction_port, next(iter(member.contact.hosts), "any address")
-        self._incidents.report(
-            "one_sided",
-            node_id,
+        reason = (
             f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
-            f"{first + PORTS_PER_NODE - 1} in the firewall of its machine",
+            f"{first + PORTS_PER_NODE - 1} in the firewall of its machine"
         )
+        self._incidents.report(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
 
     def superseded(self, above: int) -> bool:
         """Handle a refused introduction: the mesh remembers a later start of this node, with the incarnation ``above``.
@@ -381,7 +383,7 @@ class Members:
             data = encode_record(record)
         except MessageTooLarge as error:
             reason = f"other nodes cannot learn of this node's agents: {error}"
-            self._incidents.report("record_too_large", record.node_id, reason)
+            self._incidents.report(IncidentKind.RECORD_TOO_LARGE, source=record.node_id, reason=reason)
             return
         self.record = record
         contact, certificate = contact_of(record), record.certificate
@@ -411,10 +413,10 @@ class Members:
         """Report reinstated machines. Later changes of the same machine are reported again."""
         before, self._revoked = self._revoked, self.rulings.revoked()
         for name in sorted(before - self._revoked):
-            self._incidents.report("reinstated", name, f"{name} may be in the mesh again")
-            self._incidents.settle("revoked", name)
+            self._incidents.report(IncidentKind.REINSTATED, source=name, reason=f"{name} may be in the mesh again")
+            self._incidents.settle(IncidentKind.REVOKED, name)
         for name in self._revoked - before:
-            self._incidents.settle("reinstated", name)
+            self._incidents.settle(IncidentKind.REINSTATED, name)
 
     def _expel_revoked(self) -> None:
         for admitted in self.allowed.all():
@@ -440,7 +442,7 @@ class Members:
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
         self._notify(ExpelledNotice(node_id, reason))
-        self._incidents.report("revoked", node_id, reason)
+        self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
 
     def leave(self) -> None:
         """Say goodbye to the mesh."""
@@ -479,8 +481,8 @@ class Members:
 
     def _do_seldom(self, effect: MembershipEffect) -> None:
         match effect:
-            case ReportIncident(kind, source, reason):
-                self._incidents.report(kind, source, reason)
+            case ReportIncident():
+                self._incidents.report(effect.kind, source=effect.source, reason=effect.reason)
             case Renumber(above):
                 self._notify(RenumberNotice(above))
             case RulingsChanged():
@@ -503,7 +505,7 @@ class Members:
             try:
                 self.allowed.admit_by_statement(alive, self._verifier, now_ms())
             except CertificateRefused as refusal:
-                self._incidents.report("refused_certificate", node_id, str(refusal))
+                self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
             self._routes.settled(node_id)
             if self.machine.view.is_near:
                 self._routes.find(alive.contact, is_member=True)
@@ -521,7 +523,7 @@ class Members:
             self._notices.record(alive, record)
         except ProtocolViolation as violation:
             reason = f"the record of {alive.node_id} was dropped: {violation}"
-            self._incidents.report(violation.reason, alive.node_id, reason)
+            self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
 
 
 NEWCOMER_S: Final = 10.0  # how long a new member may refuse our connections because it has no view yet
@@ -577,7 +579,8 @@ class Outgoing:
             try:
                 self._encoded = (message, encode_membership(message))
             except MessageTooLarge as error:
-                self._incidents.report("view_too_large", self._node_id, f"a neighbour cannot get news: {error}")
+                reason = f"a neighbour cannot get news: {error}"
+                self._incidents.report(IncidentKind.VIEW_TOO_LARGE, source=self._node_id, reason=reason)
                 self._encoded = (message, encode_membership(ViewUpdate(0, 0)))
             if isinstance(message, ViewUpdate):
                 self._encoded_update = self._encoded

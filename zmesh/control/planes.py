@@ -31,7 +31,7 @@ from zmesh.discovery.addresses import (
 )
 from zmesh.discovery.search import Discovery
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
-from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, SharedPlaneState
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
@@ -137,7 +137,7 @@ class OpenZmqPlanes:
             self._bound.data,
             self._bound.publish,
             self._plane_state,
-            IncidentLog(notify).report,
+            IncidentLog(notify),
             uses_unix=config.unix_sockets,
             uses_tls=config.tls,
             tls_socket=self._tls_socket,
@@ -208,7 +208,7 @@ class OpenZmqPlanes:
         record: NodeRecord,
         addresses: Sequence[str],
         hosts_changed: Callable[[tuple[str, ...]], None],
-        failed: Callable[[str, str], None],
+        incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> Discovery:
         own = Announcement(
@@ -232,7 +232,7 @@ class OpenZmqPlanes:
             forget=self.control.forget,
             members=self.control.member_addresses,
             hosts_changed=hosts_changed,
-            failed=failed,
+            incidents=incidents,
             is_alone=self._credentials.is_alone,
             nearby=nearby,
             least_wait_s=self._config.effective_timings.least_wait_s,
@@ -296,7 +296,7 @@ class CertificateRenewal:
         *,
         client: bool,
         renewed: Callable[[], None],
-        report: Callable[[IncidentNotice], None],
+        incidents: IncidentLog,
         clock: Callable[[], int] = now_ms,
         holders: Callable[[], Sequence[AuthorityHolder]] = lambda: (),
     ) -> None:
@@ -308,7 +308,7 @@ class CertificateRenewal:
         self._claim = claim
         self._client = client
         self._renewed = renewed
-        self._report = report
+        self._incidents = incidents
         self._clock = clock
         self._warned = 0  # the number of warnings given so far
         self._failure = ""
@@ -402,7 +402,7 @@ class CertificateRenewal:
     def _report_failure(self, reason: str, *, has_expired: bool) -> None:
         if reason != self._failure and not has_expired:  # the last warning says that it has expired
             self._failure = reason
-            self._tell("renewal_failed", f"the certificate of this node could not be renewed: {reason}")
+            self._tell(IncidentKind.RENEWAL_FAILED, f"the certificate of this node could not be renewed: {reason}")
 
     def _warn(self, left_ms: int) -> None:
         due = sum(left_ms <= stage_ms for stage_ms in WARNINGS_MS)
@@ -411,10 +411,10 @@ class CertificateRenewal:
         self._warned = due
         what = f"ends in {show_span(left_ms)}" if left_ms > 0 else "has expired, and other nodes refuse this one"
         remedy = RENEWED_HERE if self._keystore.has_authority() else RENEWED_BY_JOINING
-        self._tell("certificate_expires", f"the certificate of this machine {what}; {remedy}")
+        self._tell(IncidentKind.CERTIFICATE_EXPIRES, f"the certificate of this machine {what}; {remedy}")
 
-    def _tell(self, kind: str, reason: str) -> None:
-        self._report(IncidentNotice(kind, reason, self._claim.identity.node_id, 1))
+    def _tell(self, kind: IncidentKind, reason: str) -> None:
+        self._incidents.report(kind, source=self._claim.identity.node_id, reason=reason, always=True)
 
 
 ENROL_TIMEOUT_S: Final = 15.0
@@ -497,11 +497,11 @@ class KeystoreCredentials(Struct, frozen=True):
         *,
         client: bool,
         renewed: Callable[[], None],
-        report: Callable[[IncidentNotice], None],
+        incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]] = lambda: (),
     ) -> None:
         renewal = CertificateRenewal(
-            self.keystore, self.claim, client=client, renewed=renewed, report=report, holders=holders
+            self.keystore, self.claim, client=client, renewed=renewed, incidents=incidents, holders=holders
         )
         await renewal.run()
 

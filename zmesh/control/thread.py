@@ -24,7 +24,7 @@ from zmesh.control.introduction import FindAuthority, Introductions, Introductio
 from zmesh.control.members import Members
 from zmesh.core.membership.messages import NodeRecord, RecordChanges
 from zmesh.errors import check
-from zmesh.incidents import IncidentLog
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, Loads, SharedPlaneState
 from zmesh.messaging import mailbox
 from zmesh.model import now_ms
@@ -215,16 +215,15 @@ class StandstillWatch:
         others = "other nodes may have considered this one dead"
         if _time_of_others() - used_before_s < late_s * LEAST_USE:
             reason = f"this process was stopped, or had no processor time, for {late_s:.0f} s: {others}"
-            self._incidents.report("stood_still", self._node_id, reason)
+            self._incidents.report(IncidentKind.STOOD_STILL, source=self._node_id, reason=reason)
             return
         line = _present_line(self._loop_thread)
-        self._incidents.report(
-            "stood_still",
-            line or self._node_id,
+        reason = (
             f"Python's interpreter stood still for {late_s:.0f} s, and {others}: a function in C has kept the "
             f"interpreter's lock{line and f', called at {line}'}. Run such work in a process pool "
-            "(concurrent.futures.ProcessPoolExecutor); a thread does not help",
+            "(concurrent.futures.ProcessPoolExecutor); a thread does not help"
         )
+        self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason)
 
 
 BLOCKED_S: Final = 3  # whole seconds without a turn of the event loop, after which it is reported
@@ -245,12 +244,11 @@ class HandlerWatch:
         self._still_s = self._still_s + 1 if turns == self._turns else 0
         self._turns = turns
         if self._still_s >= BLOCKED_S and (line := _handler_line(self._loop_thread)):
-            self._incidents.report(
-                "blocked",
-                line,
+            reason = (
                 "this handler has blocked its node's event loop for seconds, and other messages wait: "
-                "put slow calls into 'await asyncio.to_thread(...)'",
+                "put slow calls into 'await asyncio.to_thread(...)'"
             )
+            self._incidents.report(IncidentKind.BLOCKED, source=line, reason=reason)
 
 
 def _handler_line(thread: int) -> str:
@@ -435,9 +433,8 @@ class ControlLoop:
             action()
         except Exception as error:
             what = f"{type(error).__name__}: {error}"
-            if self._incidents.report(
-                "internal_error", what, f"a background task of the node failed, which is a bug in zmesh: {what}"
-            ):
+            reason = f"a background task of the node failed, which is a bug in zmesh: {what}"
+            if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=what, reason=reason):
                 logger.exception("the node continues after an error in zmesh: please report it")
 
     def _patience_s(self) -> float:

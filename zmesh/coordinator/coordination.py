@@ -17,7 +17,6 @@ from zmesh.coordinator.partitions import REVIEW_S, Partitions
 from zmesh.coordinator.singletons import (
     QUEUE,
     Periodic,
-    Report,
     Singleton,
     Work,
     node_of,
@@ -72,15 +71,14 @@ class Coordination:
         messenger: Messenger,
         request_timeout_s: float,
         dead_after_s: float,
-        report: Report,
         partitions: Partitions,
     ) -> None:
-        """``dead_after_s`` is that of ``Timings``. ``report`` passes an incident to the operator of this node."""
+        """``dead_after_s`` is that of ``Timings``."""
         self._trust_s = trust_s_of(dead_after_s)
         self._partitions = partitions
         self._messenger, self._request_timeout_s = messenger, request_timeout_s
         self._store, self._runtime, self._links = store, plane.runtime, plane.links
-        self._registry, self._report = registry, report
+        self._registry, self._incidents = registry, plane.runtime.incidents
         self._thread = LoopThread(asyncio.get_running_loop())
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
@@ -165,7 +163,7 @@ class Coordination:
         if not name or name == "<lambda>":
             raise UsageError(f"{function!r:.80} has no name of its own: pass name=, the same on all nodes")
         checked_lock_name(name)
-        periodic = Periodic(name, interval_s, work, source, self._store, self._runtime.wall_ms, self._report)
+        periodic = Periodic(name, interval_s, work, source, self._store, self._runtime.wall_ms, self._incidents)
         offer = await self._offer(name, periodic.run, ttl_s)
         self._runtime.spawn(periodic.compare(offer))
         return offer
@@ -175,7 +173,7 @@ class Coordination:
         if checked_lock_name(name) in self._singletons and self._singletons[name].is_offered:
             raise UsageError(f"this node offers the work {name!r} already: stop() that first, or choose another name")
         singleton = Singleton(
-            name, work, self._store, self._process, ttl_s, self._trust_s, self._has_ended, self._report
+            name, work, self._store, self._process, ttl_s, self._trust_s, self._has_ended, self._incidents
         )
         self._follow()
         self._singletons[name] = singleton

@@ -32,7 +32,7 @@ from zmesh.errors import (
     RequestTimeout,
     UsageError,
 )
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import (
     ControlNotice,
     ExpelledNotice,
@@ -76,7 +76,7 @@ class Coordinator:
         registry: Registry,
         messenger: Messenger,
         timings: Timings,
-        incident: Callable[[IncidentNotice], None],
+        incident: Callable[[Incident], None],
         renumber: Callable[[int], None],
         take_policy: Callable[[PolicyOrder], None],
         note: Callable[[ControlNotice], None],
@@ -280,7 +280,7 @@ class PeerCache:
         node_id: str,
         dial: Callable[[Sequence[tuple[str, int]], bool], None],
         look: Callable[[], None],
-        report: Callable[[IncidentNotice], None],
+        incidents: IncidentLog,
         awaited: Callable[[], set[str]],
         has_bootstrap: bool,
     ) -> None:
@@ -294,7 +294,7 @@ class PeerCache:
         self._node_id = node_id
         self._dial = dial
         self._look = look
-        self._report = report
+        self._incidents = incidents
         self._awaited = awaited
         self._has_reported = has_bootstrap
         self._members: dict[str, str] = {}  # by node: the stored addresses of present members
@@ -309,7 +309,7 @@ class PeerCache:
             self._remembered = self._credentials.remembered()[:MAX_REMEMBERED]
         except KeystoreError as error:
             reason = f"the stored addresses of members cannot be read, and are written anew: {error}"
-            self._tell("addresses_unreadable", reason)
+            self._tell(IncidentKind.ADDRESSES_UNREADABLE, reason)
         self._running = asyncio.create_task(self._run(), name="zmesh peer cache")
 
     async def stop(self) -> None:
@@ -361,7 +361,7 @@ class PeerCache:
             f"no node of this mesh was found within {waited_s:g} s, nor at the {places} that members had last: start "
             "another node, or give the address of one that runs with --bootstrap tcp://HOST:PORT; the search goes on"
         )
-        self._tell("nobody_found", reason)
+        self._tell(IncidentKind.NOBODY_FOUND, reason)
 
     # -- while other nodes are there -----------------------------------------------------------------------------------
 
@@ -382,7 +382,7 @@ class PeerCache:
             try:
                 await self._credentials.remember(current)
             except KeystoreError as error:
-                self._tell("addresses_not_stored", f"the addresses of members could not be stored: {error}")
+                self._tell(IncidentKind.ADDRESSES_NOT_STORED, f"the addresses of members could not be stored: {error}")
 
     def _current(self) -> tuple[str, ...]:
         """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""
@@ -398,8 +398,8 @@ class PeerCache:
         known = tuple(dict.fromkeys((*kept.values(), *self._remembered)))[:MAX_REMEMBERED]
         return known or self._credentials.addresses
 
-    def _tell(self, kind: str, reason: str) -> None:
-        self._report(IncidentNotice(kind, reason, self._node_id, 1))
+    def _tell(self, kind: IncidentKind, reason: str) -> None:
+        self._incidents.report(kind, source=self._node_id, reason=reason, always=True)
 
 
 def _can_be_dialled(address: str) -> bool:
@@ -410,8 +410,8 @@ def _can_be_dialled(address: str) -> bool:
     return True
 
 
-def take_later_number(credentials: NodeCredentials, above: int) -> IncidentNotice:
-    """Give this node an incarnation above the one that the mesh remembers. Returns the incident to report.
+def take_later_number(credentials: NodeCredentials, above: int, incidents: IncidentLog) -> None:
+    """Give this node an incarnation above the one that the mesh remembers.
 
     If it could not be stored, ``credentials.incarnation`` stays as it was.
     """
@@ -420,12 +420,13 @@ def take_later_number(credentials: NodeCredentials, above: int) -> IncidentNotic
         incarnation = credentials.renumber(above)
     except KeystoreError as error:
         reason = f"the mesh remembers a later start of {name}, and a later number could not be stored: {error}"
-        return IncidentNotice("renumbering_failed", reason, name, 1)
+        incidents.report(IncidentKind.RENUMBERING_FAILED, source=name, reason=reason, always=True)
+        return
     reason = (
         f"the mesh remembers a later start of {name} than this one: was the clock set back, or the key directory "
         f"restored? It goes on as start {incarnation} instead of {before}; look at the clock"
     )
-    return IncidentNotice("renumbered", reason, name, 1)
+    incidents.report(IncidentKind.RENUMBERED, source=name, reason=reason, always=True)
 
 
 # -- maintenance -------------------------------------------------------------------------------------------------------

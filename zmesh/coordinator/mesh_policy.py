@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.errors import NetworkError, UsageError
+from zmesh.incidents import IncidentKind
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
@@ -41,13 +42,12 @@ class MeshPolicy:
         registry: Registry,
         messenger: Messenger,
         link_to: Callable[[str], Link],
-        report: Callable[[str, str, str], object],
         order: PolicyOrder | None,
     ) -> None:
         """``order`` is the policy that this machine had when the node started."""
         self._runtime = plane.runtime
         self._access = plane.runtime.access
-        self._registry, self._messenger, self._link_to, self._report = registry, messenger, link_to, report
+        self._registry, self._messenger, self._link_to = registry, messenger, link_to
         self._questions = Questions(self._runtime, plane.dispatcher, PolicyReport)
         self._order: PolicyOrder | None = None
         plane.dispatcher.register_note(AskPolicy, self._asked)
@@ -61,7 +61,7 @@ class MeshPolicy:
             policy = read_policy(order.text, is_signed=True) if order.text else None
         except PolicyError as error:
             reason = f"this version of zmesh does not understand the mesh's policy, and keeps the previous one: {error}"
-            self._report("policy_not_understood", reason, order.by)
+            self._runtime.incidents.report(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             return
         self._order = order
         self._access.install(policy, is_observing=order.is_observed)

@@ -19,7 +19,7 @@ from msgspec import Meta
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.discovery.addresses import Announcement, is_numeric
 from zmesh.errors import InvitationError, NetworkError
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import endpoint_of
 from zmesh.process.loop import outcome
 from zmesh.registry.registry import EventStream
@@ -303,7 +303,7 @@ class Pairing:
         is_alone: Callable[[], bool],
         invite: Callable[[], str],
         update_pairing_port: Callable[[int], Awaitable[None]],
-        report: Callable[[IncidentNotice], None],
+        incidents: IncidentLog,
         least_wait_s: float = 0.0,
     ) -> None:
         self._greeting = greeting
@@ -314,7 +314,7 @@ class Pairing:
         self._is_alone = is_alone
         self._invite = invite
         self._update_pairing_port = update_pairing_port
-        self._report = report
+        self._incidents = incidents
         self._nearby: dict[str, NearbyMesh] = {}  # by mesh id
         self._asked: set[str] = set()  # mesh ids
         self._timers: list[asyncio.TimerHandle] = []
@@ -342,7 +342,7 @@ class Pairing:
         """Report how to join without a code, unless this node has asked to join by one."""
         mesh = self._nearby[mesh_id]
         if mesh_id not in self._asked:
-            self._report(IncidentNotice("other_mesh", advice(mesh), mesh.node_id, 1))
+            self._incidents.report(IncidentKind.OTHER_MESH, source=mesh.node_id, reason=advice(mesh), always=True)
 
     def _should_join(self, node: Announcement) -> bool:
         if not self._is_alone():

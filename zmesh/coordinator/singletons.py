@@ -26,6 +26,7 @@ import msgspec
 
 from zmesh.core.strong import GRACE, Delete, KeyValue, Put
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.process.loop import finished
 from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import (
@@ -57,7 +58,6 @@ MAX_PAUSE_S: Final = 60.0
 
 T = TypeVar("T")
 Work = Callable[..., object]
-Report = Callable[[str, str, str], object]
 
 
 def trust_s_of(dead_after_s: float) -> float:
@@ -159,17 +159,17 @@ class Singleton:
         ttl_s: float,
         trust_s: float,
         is_gone: Callable[[str], bool],
-        report: Report,
+        incidents: IncidentLog,
     ) -> None:
         """``own`` identifies this process. ``is_gone`` says whether the process with an identity counts as dead.
 
-        ``report`` passes an incident to the operator of this node. Raises ``UsageError``.
+        Raises ``UsageError``.
         """
         self.name = checked_lock_name(name)  # the same on all nodes
         self.is_running = False  # whether this node does the work now
         self.is_offered = True  # until it is stopped
         self._work, self._store, self._own, self._ttl_s = work, store, own.encode(), checked_lock_ttl(ttl_s)
-        self._trust_s, self._is_gone, self._report = trust_s, is_gone, report
+        self._trust_s, self._is_gone, self._incidents = trust_s, is_gone, incidents
         self._queue, self._mark = f"{WORK}{name}{QUEUE}/", f"{WORK}{name}/at-work"
         self._task: asyncio.Task[None] | None = None
         self._clearing: asyncio.Task[None] | None = None
@@ -273,7 +273,7 @@ class Singleton:
             f"{self.name} has failed on this node, and starts again on another node, or here in {self._pause_s:g} s: "
             f"{type(failure).__name__}: {failure}"
         )
-        self._report("work_failed", reason, self.name)
+        self._incidents.report(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
         await asyncio.sleep(self._pause_s)
         self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
 
@@ -312,7 +312,7 @@ class Singleton:
             if term.is_lost and not work.done() and not is_told:
                 is_told = True
                 reason = f"{self.name} still runs here, and another node may have started it: let it end when cancelled"
-                self._report("work_goes_on", reason, self.name)
+                self._incidents.report(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
         if term.is_held:
             with suppress(NetworkError):
                 await change(self._store, (), (Delete(self._mark),), ANSWER_S, term.fence)
@@ -382,12 +382,12 @@ class Periodic:
         source: str,
         store: StrongStore,
         wall_ms: Callable[[], int],
-        report: Report,
+        incidents: IncidentLog,
     ) -> None:
         """``source``: see ``Schedule``."""
         self._name, self._interval_ms, self._function = name, max(1, round(interval_s * 1000)), function
         self._source = source
-        self._store, self._wall_ms, self._report = store, wall_ms, report
+        self._store, self._wall_ms, self._incidents = store, wall_ms, incidents
 
     async def compare(self, offer: Singleton) -> None:
         """Report if another node does work of this name at another interval, or with a function of another file.
@@ -412,13 +412,13 @@ class Periodic:
                     f"{self._name} is to run every {self._interval_ms / 1000:g} s here, but another node has work of "
                     f"this name that runs every {theirs.interval_ms / 1000:g} s, {advice}"
                 )
-                self._report("interval_differs", reason, self._name)
+                self._incidents.report(IncidentKind.INTERVAL_DIFFERS, source=self._name, reason=reason)
             elif theirs.source and self._source and theirs.source != self._source:
                 reason = (
                     f"{self._name} is from {self._source} here, but another node has work of this name from "
                     f"{theirs.source}, {advice}"
                 )
-                self._report("shared_work_name", reason, self._name)
+                self._incidents.report(IncidentKind.SHARED_WORK_NAME, source=self._name, reason=reason)
 
     async def run(self, term: Lock) -> None:
         """Run the function at each interval, until the term is lost."""
@@ -450,7 +450,7 @@ class Periodic:
         if missed:
             runs = "a run" if missed == 1 else f"{missed} runs"
             reason = f"left out {runs} of {self._name}: no node was there to do it, or the run before took too long"
-            self._report("runs_left_out", reason, self._name)
+            self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
         return due_ms + (missed + 1) * interval_ms
 
     async def _run_once(self, term: Lock) -> None:
@@ -460,7 +460,8 @@ class Periodic:
                 await result
         except Exception as error:
             logger.exception("%s has failed", self._name)
-            self._report("work_failed", f"{self._name} has failed: {type(error).__name__}: {error}", self._name)
+            reason = f"{self._name} has failed: {type(error).__name__}: {error}"
+            self._incidents.report(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
 
     async def _read(self, value: StrongValue) -> Schedule:
         while True:

@@ -18,6 +18,7 @@ from zmesh.discovery.addresses import (
     advertised_hosts,
     watch_addresses,
 )
+from zmesh.incidents import IncidentKind, IncidentLog
 
 if TYPE_CHECKING:
     from zmesh.discovery.mdns import MdnsDiscovery
@@ -127,7 +128,7 @@ class Discovery:
         forget: Callable[[Addresses], None],
         members: Callable[[], set[tuple[str, int]]],
         hosts_changed: Callable[[tuple[str, ...]], None],
-        failed: Callable[[str, str], None],
+        incidents: IncidentLog,
         is_alone: Callable[[], bool],
         nearby: Callable[[Announcement], None],
         least_wait_s: float = 0.0,
@@ -139,7 +140,7 @@ class Discovery:
         self._own = own
         self._listen_host, self._advertise = listen_host, tuple(advertise)
         self._candidates = Candidates(dial, forget, members)
-        self._hosts_changed, self._failed = hosts_changed, failed
+        self._hosts_changed, self._incidents = hosts_changed, incidents
         self._is_alone, self._nearby = is_alone, nearby
         self._least_wait_s = least_wait_s
         self._tasks: list[asyncio.Task[None]] = []
@@ -147,10 +148,13 @@ class Discovery:
             addresses,
             found=self._candidates.dial,
             gone=self._candidates.remove,
-            failed=lambda reason: failed("bootstrap", reason),
+            failed=lambda reason: self._failed("bootstrap", reason),
         )
         self._mdns = self._make_mdns() if mdns else None
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
+
+    def _failed(self, way: str, reason: str) -> None:
+        self._incidents.report(IncidentKind.DISCOVERY_FAILED, source=way, reason=reason, always=True)
 
     def _make_mdns(self) -> MdnsDiscovery:
         from zmesh.discovery.mdns import MdnsDiscovery  # slow to import, and not every node needs it

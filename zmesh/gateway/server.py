@@ -21,7 +21,7 @@ from msgspec import Struct
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 
-from zmesh import AddressInUse, AgentNetwork, ConfigurationError
+from zmesh import AddressInUse, AgentNetwork, ConfigurationError, IncidentKind
 from zmesh.config import parse_peer_address
 from zmesh.discovery.addresses import is_loopback
 from zmesh.gateway.access import Gateway
@@ -265,7 +265,7 @@ def _url_of(listener: socket.socket, scheme: str) -> str:
 async def _tls(network: AgentNetwork, settings: ServerSettings) -> AsyncIterator[ssl.SSLContext]:
     """Create the context for TLS 1.3, with the user's certificate or one issued and renewed by the mesh's authority."""
     if settings.certificate is not None:
-        report = partial(network.report_incident, "unusable_certificate")
+        report = partial(network.report_incident, IncidentKind.UNUSABLE_CERTIFICATE.value)
         yield CertificateFiles(settings.certificate, settings.key, report).context
         return
     issue = _issuer(network)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from zmesh.incidents import IncidentLog
 from zmesh.interfaces import Carrier
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.link import LinkTable
@@ -31,7 +32,7 @@ class DataPlane:
         window_bytes: int,
         max_message_bytes: int,
         idle_link_s: float,
-        incident: Callable[[str, str, str], object],
+        incidents: IncidentLog,
         peer_disconnected: Callable[[str], None],
         find: Callable[[str], None],
         access: AccessControl | None = None,
@@ -40,7 +41,16 @@ class DataPlane:
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
         self.runtime = NodeRuntime(
-            loop, carrier, node_id, incarnation, window_bytes, max_message_bytes, incident, access, sealer, least_wait_s
+            loop,
+            carrier,
+            node_id,
+            incarnation,
+            window_bytes,
+            max_message_bytes,
+            incidents,
+            access,
+            sealer,
+            least_wait_s,
         )
         self.mailboxes = Mailboxes(self.runtime)
         self.requests = Requests(loop, self.runtime.statistics, self.runtime.clock)

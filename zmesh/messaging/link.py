@@ -33,6 +33,7 @@ from zmesh.core.delivery import (
 from zmesh.core.life import LossCause
 from zmesh.core.trust import show_span
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation
+from zmesh.incidents import IncidentKind
 from zmesh.interfaces import PeerAddress
 from zmesh.messaging.delivery_status import EndedSessions, check_refused
 from zmesh.messaging.dispatcher import RecordDispatcher
@@ -890,12 +891,12 @@ class LinkTable:
         if len(alike) == 1:
             advice = "set the wrong one, or certificates will end too early or too late"
             text = f"the clock of {node_id} is {span} {where} that of this machine: {advice}"
-            self.runtime.report("wrong_clock", text, node_id)
+            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=node_id, reason=text)
         elif len(alike) == 2:
             text = (
                 f"the clocks of {' and '.join(alike)} are {span} {where} that of this machine, which is wrong: set it"
             )
-            self.runtime.report("wrong_clock", text, self.runtime.node_id)
+            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=self.runtime.node_id, reason=text)
 
     def settle_later(self, link: Link) -> None:
         """Schedule the link's acknowledgement, which must leave within a millisecond."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from zmesh.errors import ProtocolViolation, Refused
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import Carrier
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.tracing import Tracing
@@ -28,12 +29,12 @@ class NodeRuntime:
         incarnation: int,
         window_bytes: int,
         max_message_bytes: int,
-        incident: Callable[[str, str, str], object],
+        incidents: IncidentLog,
         access: AccessControl | None = None,
         sealer: Sealer | None = None,
         least_wait_s: float = 0.0,
     ) -> None:
-        """``incident(kind, reason, source)`` informs the node's operator. Without ``access`` everything is allowed.
+        """Without ``access`` everything is allowed.
 
         Without a ``sealer`` no sealed message can be sent or opened. ``least_wait_s`` is that of ``Timings``.
         """
@@ -51,7 +52,7 @@ class NodeRuntime:
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
         self.tracing = Tracing(node_id)
-        self._incident = incident
+        self.incidents = incidents
         self._on_tick: list[Callable[[float], None]] = []
         self._tick_timer: asyncio.TimerHandle | None = None
         self._tick_due = 0.0
@@ -111,21 +112,18 @@ class NodeRuntime:
 
     # -- reports to the operator ---------------------------------------------------------------------------------------
 
-    def report(self, kind: str, reason: str, node_id: str) -> None:
-        """Report a problem with a peer to the node's operator, each kind once for each peer."""
-        self._incident(kind, reason, node_id)
-
     def cannot_connect(self, node_id: str, error: Exception) -> None:
         """Report that no connection to a node can be made now."""
-        self.report("cannot_connect", f"no connection to node {node_id} can be made now: {error}", node_id)
+        reason = f"no connection to node {node_id} can be made now: {error}"
+        self.incidents.report(IncidentKind.CANNOT_CONNECT, source=node_id, reason=reason)
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
         """Count a forbidden frame, and report it once."""
-        if violation.reason == "wrong_version":
+        if violation.reason == IncidentKind.WRONG_VERSION:
             self.statistics.dropped_wrong_version += 1
         else:
             self.statistics.dropped_malformed += 1
-        self.report(violation.reason, str(violation), node_id)
+        self.incidents.report(IncidentKind(violation.reason), source=node_id, reason=str(violation))
 
 
 def unsealed(runtime: NodeRuntime, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:

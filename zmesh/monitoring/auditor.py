@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from zmesh.core.membership.messages import MemberEventKind, NodeRecord
 from zmesh.core.rulings import Ruling, Standing
 from zmesh.errors import KeystoreError
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import Incident, IncidentKind
 from zmesh.interfaces import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
@@ -38,8 +38,16 @@ CHECKPOINT_S: Final = 600.0  # between two checkpoints; entries since the last o
 
 # Incidents that are refused connections, besides those whose kind begins with "refused_".
 _REFUSED_CONNECTIONS: Final = {
-    *("abandoned_handshake", "duplicate_name", "enrolment_failed", "expired_certificate", "foreign_mesh"),
-    *("malformed_handshake", "renewal_refused", "silent_connection", "superseded", "unknown_sender"),
+    IncidentKind.ABANDONED_HANDSHAKE,
+    IncidentKind.DUPLICATE_NAME,
+    IncidentKind.ENROLMENT_FAILED,
+    IncidentKind.EXPIRED_CERTIFICATE,
+    IncidentKind.FOREIGN_MESH,
+    IncidentKind.MALFORMED_HANDSHAKE,
+    IncidentKind.RENEWAL_REFUSED,
+    IncidentKind.SILENT_CONNECTION,
+    IncidentKind.SUPERSEDED,
+    IncidentKind.UNKNOWN_SENDER,
 }
 
 
@@ -69,7 +77,6 @@ class Auditor:
         credentials: NodeCredentials,
         link_to: Callable[[str], Link],
         counted: Callable[[], Mapping[str, int]],
-        report: Callable[[IncidentNotice], None],
         *,
         is_client: bool,
     ) -> None:
@@ -81,7 +88,6 @@ class Auditor:
         self._registry = registry
         self._credentials = credentials
         self._counted = counted
-        self._report = report
         files = credentials.audit if not is_client else None
         self._log = AuditLog(files, self._tell_trouble) if files is not None else None
         self._rulings = credentials.open_rulings() if files is not None else None
@@ -96,7 +102,7 @@ class Auditor:
         self._review_at = 0.0
         self._checkpoint_at: float | None = None  # None if nothing was written since the last one
         self._checkpointed_at = -CHECKPOINT_S
-        self.witness = Witness(plane, registry, credentials, files, link_to, self.note, report)
+        self.witness = Witness(plane, registry, credentials, files, link_to, self.note)
 
     def start(self) -> None:
         """Start to write the log."""
@@ -181,18 +187,18 @@ class Auditor:
         if before.certificate != now.certificate:
             self.note(AuditEvent.CERTIFICATE_RENEWED, now.node_id)
 
-    def incident(self, notice: IncidentNotice) -> None:
+    def incident(self, incident: Incident) -> None:
         """Handle an incident that this node reports to its operator."""
-        kind, source = notice.kind, notice.source
+        kind, source = incident.kind, incident.source
         self._written[kind] += 1
-        if kind == "revoked":  # the ``ExpelledNotice`` has an entry already
+        if kind == IncidentKind.REVOKED:  # the ``ExpelledNotice`` has an entry already
             return
         event, outcome = AuditEvent.INCIDENT, ""
         if _is_refused_connection(kind):
             event, outcome = AuditEvent.CONNECTION_REFUSED, "refused"
-        elif kind == "policy_not_understood":
+        elif kind == IncidentKind.POLICY_NOT_UNDERSTOOD:
             event, outcome = AuditEvent.POLICY_REFUSED, "refused"
-        self.note(event, source, outcome=outcome, rule=kind, detail=notice.reason)
+        self.note(event, source, outcome=outcome, rule=kind, detail=incident.reason)
 
     # -- counters and rulings ------------------------------------------------------------------------------------------
 
@@ -279,9 +285,10 @@ class Auditor:
         if reason:
             what = "until then the policy lets no message in" if access.is_suspended else "the node goes on"
             reason = f"the audit log cannot be written, and is tried again each second; {what}: {reason}"
-            self._report(IncidentNotice("audit_failed", reason, self._runtime.node_id, 1))
+            kind = IncidentKind.AUDIT_FAILED
         else:
-            self._report(IncidentNotice("audit_restored", "the audit log is written again", self._runtime.node_id, 1))
+            kind, reason = IncidentKind.AUDIT_RESTORED, "the audit log is written again"
+        self._runtime.incidents.report(kind, source=self._runtime.node_id, reason=reason, always=True)
 
     # -- countersignatures ---------------------------------------------------------------------------------------------
 

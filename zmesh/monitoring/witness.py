@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from zmesh.errors import KeystoreError, NetworkError, ProtocolViolation
-from zmesh.incidents import IncidentNotice
+from zmesh.incidents import IncidentKind
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
 from zmesh.messaging.link import Link
@@ -49,7 +49,6 @@ class Witness:
         files: AuditFiles | None,
         link_to: Callable[[str], Link],
         note: Note,
-        report: Callable[[IncidentNotice], None],
     ) -> None:
         self._runtime = plane.runtime
         self._registry = registry
@@ -57,7 +56,6 @@ class Witness:
         self._files = files
         self._link_to = link_to
         self._note = note
-        self._report = report
         self._questions = Questions(self._runtime, plane.dispatcher, CheckpointReport)
         self._signed: SignedLogs | None = None
         self._signed_at: dict[str, float] = {}
@@ -97,7 +95,7 @@ class Witness:
                 f"{node_id} has countersigned entry {checkpoint.number} of another audit log of this node, or of this "
                 "log before it was changed: run `zmesh audit verify`"
             )
-            self._report(IncidentNotice("audit_changed", reason, node_id, 1))
+            self._runtime.incidents.report(IncidentKind.AUDIT_CHANGED, source=node_id, reason=reason, always=True)
         return False
 
     async def remembered(self, node_id: str) -> tuple[list[Checkpoint], list[str]]:
@@ -160,7 +158,7 @@ class Witness:
             )
             if signed.note_contradiction(node_id, key, end.log):
                 self._note(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
-                self._report(IncidentNotice("audit_rewound", reason, node_id, 1))
+                self._runtime.incidents.report(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason, always=True)
             if checkpoint.log == end.log:
                 return [proof]
         now = self._runtime.clock()

@@ -60,6 +60,7 @@ from zmesh.etcd import (
     WatchCreateRequest,
     end_of,
 )
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.state.channel import Channel, Service
 from zmesh.state.strong.store import ChangesGone, StrongStore
 
@@ -79,12 +80,12 @@ class EtcdService:
         mesh_id: str,
         channel: Channel,
         clock: Callable[[], float],
-        report: Callable[[str, str, str], object],
+        incidents: IncidentLog,
         least_wait_s: float,
     ) -> None:
         """Raises ``ConfigurationError``."""
         self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s)
-        self._report = report
+        self._incidents = incidents
         channel.listen(Service.RAFT, self._refuse)
         channel.listen(Service.STRONG, self._refuse)
 
@@ -93,7 +94,7 @@ class EtcdService:
             f"node {node_id} keeps strong keys in the mesh, and this node keeps them in an etcd: they do not see each "
             "other's strong keys and locks; give all nodes the same --strong"
         )
-        self._report("strong_store_differs", reason, node_id)
+        self._incidents.report(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
 
     def members(self) -> Sequence[str]:
         """None: no node of the mesh holds strong keys."""

@@ -414,7 +414,6 @@ class StateHost:
         config: NetworkConfig,
         link_to: Callable[[str], Link],
         announce: Callable[[StrongPart], None],
-        report: Callable[[str, str, str], object],
         peers: StartupPeers,
     ) -> None:
         """``announce`` tells the mesh this node's role in the strong store."""
@@ -422,7 +421,7 @@ class StateHost:
         self._runtime = runtime = plane.runtime
         self._links = plane.links
         self.channel = Channel(runtime, plane.dispatcher, link_to)
-        self.strong = self._make_strong(registry, credentials, config, announce, report, peers)
+        self.strong = self._make_strong(registry, credentials, config, announce, peers)
         self.part = self.strong.part
         store = self.strong.client
         self.weak = WeakStore(
@@ -435,7 +434,7 @@ class StateHost:
             runtime.clock,
             runtime.wall_ms,
             storage.weak if storage is not None else None,
-            report,
+            runtime.incidents,
             peers.wait,
             runtime.access,
         )
@@ -458,37 +457,35 @@ class StateHost:
         credentials: NodeCredentials,
         config: NetworkConfig,
         announce: Callable[[StrongPart], None],
-        report: Callable[[str, str, str], object],
         peers: StartupPeers,
     ) -> StrongService | EtcdService:
+        runtime = self._runtime
         if config.strong is not None:
             from zmesh.state.etcd import EtcdService  # it needs aiohttp, which may be missing
 
-            clock = self._runtime.carrier.lease_clock
-            return EtcdService(
-                config.strong, credentials.identity.mesh_id, self.channel, clock, report, self._runtime.least_wait_s
-            )
-        storage, own = credentials.state, self._runtime.node_id
+            mesh_id, clock = credentials.identity.mesh_id, runtime.carrier.lease_clock
+            return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
+        storage, own = credentials.state, runtime.node_id
         settings = MemberSettings(
             own,
             storage.strong if storage is not None else None,
             credentials.strong_founder if credentials.has_authority() else None,
             RaftSettings(),
             # a new seed for each start, which a simulation can repeat
-            random.Random(f"{own} {self._runtime.incarnation}"),
+            random.Random(f"{own} {runtime.incarnation}"),
         )
         return StrongService(
             self.channel,
             registry,
-            self._runtime.clock,
-            self._runtime.carrier.lease_clock,
+            runtime.clock,
+            runtime.carrier.lease_clock,
             settings,
             VoterSettings(),
             announce,
-            report,
+            runtime.incidents,
             peers.are_met,
-            self._runtime.access,
-            self._runtime.least_wait_s,
+            runtime.access,
+            runtime.least_wait_s,
         )
 
     # -- causal history, sent ahead of messages ------------------------------------------------------------------------

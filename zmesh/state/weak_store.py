@@ -54,6 +54,7 @@ from zmesh.core.placement import (
 )
 from zmesh.core.strong import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, UsageError
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import NodeStatus
 from zmesh.process.loop import LoopThread, outcome
 from zmesh.registry.registry import Registry
@@ -132,7 +133,7 @@ class WeakStore:
         clock: Callable[[], float],
         wall_ms: Callable[[], int],
         storage: ShardsStorage | None,
-        report: Callable[[str, str, str], object],
+        incidents: IncidentLog,
         others_met: Callable[[], Awaitable[None]],
         access: AccessControl,
     ) -> None:
@@ -146,7 +147,7 @@ class WeakStore:
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.wall_ms = wall_ms
         self._channel, self._registry, self._own, self._incarnation = channel, registry, own, incarnation
-        self._is_client, self._clock, self._storage, self._report = is_client, clock, storage, report
+        self._is_client, self._clock, self._storage, self._incidents = is_client, clock, storage, incidents
         self._loop, self._others_met = asyncio.get_running_loop(), others_met
         self._thread = LoopThread(self._loop)
         self._stamps = HybridClock()
@@ -221,11 +222,12 @@ class WeakStore:
             call = self._loop.call_soon_threadsafe
             return await asyncio.to_thread(lambda: storage.open(self._own, call, self._found_damaged))
         except JournalError as error:
-            self._report("state_not_stored", f"shared state is kept in memory alone: {error}", str(storage))
+            reason = f"shared state is kept in memory alone: {error}"
+            self._incidents.report(IncidentKind.STATE_NOT_STORED, source=str(storage), reason=reason)
             return self._disk
 
     def _found_damaged(self, loss: JournalLoss) -> None:
-        self._report(loss.cause, loss.detail, str(self._storage))
+        self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
 
     # -- users ---------------------------------------------------------------------------------------------------------
 
@@ -501,7 +503,7 @@ class WeakStore:
                 if not self._stamps.observe(effect.stamp, self.wall_ms()):
                     skew_s = MAX_SKEW_MS // 1000
                     reason = f"another node's clock is over {skew_s} s ahead of this one's: check both clocks"
-                    self._report("clock_skew", reason, "")
+                    self._incidents.report(IncidentKind.CLOCK_SKEW, source="", reason=reason)
                 self.watchers.notify(effect.keys)
                 self.commit_soon()
             elif isinstance(effect, Synchronised):
@@ -522,7 +524,7 @@ class WeakStore:
                 "what it has lost of shared state comes back from other nodes. Restore copies of 'zmesh state backup' "
                 "instead"
             )
-            self._report("disk_set_back", reason, "")
+            self._incidents.report(IncidentKind.DISK_SET_BACK, source="", reason=reason)
         if not use.is_synchronised:
             use.is_synchronised = True
             use.synchronised.set()
@@ -598,7 +600,7 @@ class WeakStore:
             return
         if error is not None:
             reason = f"shared state cannot be stored, and is not sent to other nodes: {error}"
-            self._report("state_not_stored", reason, "")
+            self._incidents.report(IncidentKind.STATE_NOT_STORED, source="", reason=reason)
             self._dropped = dropped | self._dropped
             self._waiting_for_commit += waiting
             for number in commits:

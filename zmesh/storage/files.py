@@ -311,16 +311,17 @@ def holds_messages(path: Path) -> bool:
 
 MAX_DAMAGED: Final = 1000  # rows kept for inspection; the oldest are deleted
 
+# Each is also an ``IncidentKind``, which says what it means.
 Cause = Literal[
-    "corrupt_message",  # a row fails its checksum: it is kept unchanged in the table `damaged`
-    "corrupt_attempts",  # a count of attempts fails its checksum: it starts again at 0
-    "corrupt_members",  # the members of a group to which this node publishes durably: they are asked again
-    "corrupt_journal",  # the whole file was unreadable, and was renamed
-    "repaired_stream",  # one of two copies of a stream's last number was damaged: nothing is lost
-    "dead_letter_dropped",  # the oldest one was deleted because of the limit
-    "corrupt_shard",  # a shard of the weak store was damaged: it is dropped, and restored from its replicas
-    "corrupt_log",  # the strong store's file was damaged: the node does not vote until it is readmitted
-    "repaired_hard_state",  # one of two copies of a term and a vote was damaged: nothing is lost
+    "corrupt_message",
+    "corrupt_attempts",
+    "corrupt_members",
+    "corrupt_journal",
+    "repaired_stream",
+    "dead_letter_dropped",
+    "corrupt_shard",
+    "corrupt_log",
+    "repaired_hard_state",
 ]
 
 

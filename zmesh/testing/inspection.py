@@ -9,11 +9,11 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from zmesh.incidents import Incident
 from zmesh.messaging.groups.publishing import Groups
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.network import AgentNetwork
-from zmesh.node import Incident
 from zmesh.state.weak_store import WeakStore
 
 

@@ -41,7 +41,7 @@ from zmesh.core.membership.messages import (
     contact_of,
 )
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
-from zmesh.incidents import IncidentLog, IncidentNotice
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import (
     ControlAddress,
     ControlNotice,
@@ -529,7 +529,8 @@ class ControlProcess(MachineProcess):
         contact = introduction.contact
         refusal = self.machine.refuses(contact)
         if refusal not in ("", "self"):
-            self.incidents.report(refusal, contact.node_id, f"a second node that calls itself {contact.node_id}")
+            reason = f"a second node that calls itself {contact.node_id}"
+            self.incidents.report(IncidentKind(refusal), source=contact.node_id, reason=reason)
         if refusal:
             return
         if introduction.wants_answer:
@@ -560,8 +561,8 @@ class ControlProcess(MachineProcess):
 
     def _perform_seldom(self, effect: MembershipEffect) -> None:
         match effect:
-            case ReportIncident(kind_of_incident, source, reason):
-                self.incidents.report(kind_of_incident, source, reason)
+            case ReportIncident():
+                self.incidents.report(effect.kind, source=effect.source, reason=effect.reason)
             case Renumber(above):
                 self._notify(RenumberNotice(above))
             case RulingsChanged() if (order := self.rulings.policy()) is not None:
@@ -723,7 +724,7 @@ class SimulatedCredentials:
         *,
         client: bool,
         renewed: Callable[[], None],
-        report: Callable[[IncidentNotice], None],
+        incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]],
     ) -> None:
         await asyncio.get_running_loop().create_future()
@@ -812,7 +813,7 @@ class OpenSimulatedPlanes:
         record: NodeRecord,
         addresses: Sequence[str],
         hosts_changed: Callable[[tuple[str, ...]], None],
-        failed: Callable[[str, str], None],
+        incidents: IncidentLog,
         nearby: Callable[[Any], None],
     ) -> SimulatedSearch:
         """A search for other nodes."""

@@ -21,6 +21,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.incidents import IncidentLog
 from zmesh.interfaces import FrameReceiver, Inbound, PeerAddress, SharedPlaneState, SubscriberReceiver, Subscription
 from zmesh.security.keys import fingerprint_of
 from zmesh.transport.incoming import IncomingConnections
@@ -252,7 +253,7 @@ class NodeCarrier:
         router: zmq.Socket[bytes],
         xpub: zmq.Socket[bytes],
         plane_state: SharedPlaneState,
-        report: Callable[[str, str, str], object],
+        incidents: IncidentLog,
         *,
         uses_unix: bool,
         uses_tls: bool,
@@ -261,8 +262,7 @@ class NodeCarrier:
     ) -> None:
         """``plane_state`` records every node from which anything is received.
 
-        ``report`` takes the kind, the source and the reason of faults of direct connections. ``tls_socket`` is a
-        listening socket, on which other machines connect over TLS.
+        ``tls_socket`` is a listening socket, on which other machines connect over TLS.
         """
         # Not ``loop.time``: uvloop's clock has steps of whole milliseconds, and acknowledgements are timed more finely.
         # The wall clock is in nanoseconds, because a division is cheaper than a further function call.
@@ -275,7 +275,7 @@ class NodeCarrier:
         self._router = router
         self._xpub = xpub
         self._plane_state = plane_state
-        self._report = report
+        self._incidents = incidents
         self._uses_unix, self._uses_tls, self._tls_socket = uses_unix, uses_tls, tls_socket
         self._opened: dict[str, PeerTransport] = {}  # by fingerprint
         self._subscribers = UnixSubscribers()
@@ -304,7 +304,7 @@ class NodeCarrier:
         """Create the receivers at the ROUTER, the Unix socket and the TLS port."""
         if not self._uses_unix and self._tls_socket is None:
             return NodeInbound(RouterInbound(self._loop, self._router, receiver, self._plane_state))
-        connections = IncomingConnections(self._loop, self._context, receiver, self._plane_state, self._report)
+        connections = IncomingConnections(self._loop, self._context, receiver, self._plane_state, self._incidents)
         router = RouterInbound(self._loop, self._router, receiver, self._plane_state, connections)
         listeners: list[UnixListener | TlsListener] = []
         if self._uses_unix:

@@ -17,12 +17,16 @@ from typing import ClassVar, Final
 import zmq
 
 from zmesh.errors import ProtocolViolation
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import FrameReceiver, SharedPlaneState
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
 REVIEW_S: Final = 1.0  # a tenth of all connections is reviewed each time
 REVIEWS: Final = 10
-LISTENERS: Final = {"unix": "Unix socket", "tls": "TLS port"}
+LISTENERS: Final = {
+    "unix": ("Unix socket", IncidentKind.REFUSED_UNIX_CONNECTION),
+    "tls": ("TLS port", IncidentKind.REFUSED_TLS_CONNECTION),
+}
 
 
 class ZapClient:
@@ -87,10 +91,9 @@ class IncomingConnections:
         context: zmq.Context[zmq.Socket[bytes]],
         receiver: FrameReceiver,
         plane_state: SharedPlaneState,
-        report: Callable[[str, str, str], object],
+        incidents: IncidentLog,
     ) -> None:
-        """``report`` takes the kind of an incident, its source and its reason."""
-        self.loop, self.receiver, self.report = loop, receiver, report
+        self.loop, self.receiver, self.incidents = loop, receiver, incidents
         self.receive_frame = receiver.receive_frame
         self.heard, self.expelled = plane_state.names, plane_state.expelled
         self.questions = ZapClient(context, loop)
@@ -139,8 +142,8 @@ class IncomingConnections:
 
     def refuse(self, way: str, source: str, what: str) -> None:
         """Report a refused connection."""
-        reason = f"a connection to this node's {LISTENERS[way]} was refused: {what}"
-        self.report(f"refused_{way}_connection", source, reason)
+        listener, kind = LISTENERS[way]
+        self.incidents.report(kind, source=source, reason=f"a connection to this node's {listener} was refused: {what}")
 
     def _review(self) -> None:
         """Close the connections of nodes whose certificate has expired or was revoked."""

@@ -28,6 +28,7 @@ import zmq
 
 from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import ProtocolViolation
+from zmesh.incidents import IncidentKind
 from zmesh.process.forks import direct_descriptors
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
@@ -484,7 +485,7 @@ class TlsListener:
             reason = (
                 f"other machines send to this node over ZeroMQ only, because it has no certificate for TLS: {error}"
             )
-            self._connections.report("no_tls", "this node", reason)
+            self._connections.incidents.report(IncidentKind.NO_TLS, source="this node", reason=reason)
             self.close()
             return
         self._accept_on()

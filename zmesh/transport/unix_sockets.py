@@ -40,6 +40,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.errors import ProtocolViolation
+from zmesh.incidents import IncidentKind
 from zmesh.interfaces import SubscriberReceiver
 from zmesh.process.forks import direct_descriptors
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
@@ -361,12 +362,9 @@ class UnixListener:
             if listener is not None:
                 listener.close()
             is_taken = error.errno == errno.EADDRINUSE
-            reason = "another process has taken its name" if is_taken else error.strerror
-            self._connections.report(
-                "no_unix_socket",
-                "this node",
-                f"nodes of this machine reach this one over TCP, because its Unix socket cannot be opened: {reason}",
-            )
+            why = "another process has taken its name" if is_taken else error.strerror
+            reason = f"nodes of this machine reach this one over TCP, because its Unix socket cannot be opened: {why}"
+            self._connections.incidents.report(IncidentKind.NO_UNIX_SOCKET, source="this node", reason=reason)
             self._again = self._loop.call_later(LISTEN_AGAIN_S, self.start)
             return
         self._listener = listener

@@ -46,6 +46,7 @@ from zmesh.core.membership.rulings import NoRulings, RulingExchange, RulingKeepe
 from zmesh.core.membership.stewards import LAST_TURN, Proposals, ViewSteward
 from zmesh.core.membership.view import MembershipState, RecordStore, View, ViewExchange, ViewStore, record_hash_of
 from zmesh.errors import check
+from zmesh.incidents import IncidentKind
 
 if TYPE_CHECKING:
     import random
@@ -406,12 +407,13 @@ class Membership:
     def _on_join_refusal(self, sender: str, message: JoinRefusal) -> None:
         state = self.state
         name = state.own.node_id
+        kind = IncidentKind.SUPERSEDED if message.code == "superseded" else IncidentKind.DUPLICATE_NAME
         reason = f"{sender} refuses this node: a running node is called {name} already; choose another name"
-        if message.code == "superseded":
+        if kind is IncidentKind.SUPERSEDED:
             reason = (
                 f"{sender} knows a later start of {name}: was the clock set back, or does another node use the name?"
             )
-        state.report(message.code if message.code == "superseded" else "duplicate_name", sender, reason)
+        state.report(kind, source=sender, reason=reason)
 
     def _on_record_request(self, sender: str, message: RecordRequest) -> None:
         self.records.on_request(sender, message)
@@ -607,4 +609,4 @@ class ViewMerger:
         if alive.incarnation != own.incarnation:
             state.send_to(alive.contact, JoinRefusal("duplicate_name", own.incarnation))
             reason = f"another running node calls itself {own.node_id} too: rename one of them"
-            state.report("duplicate_name", own.node_id, reason)
+            state.report(IncidentKind.DUPLICATE_NAME, source=own.node_id, reason=reason)

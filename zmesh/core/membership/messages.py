@@ -15,6 +15,8 @@ from typing import Annotated, Final, Protocol, TypedDict, TypeVar, Unpack
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from zmesh.incidents import IncidentKind
+
 MAX_HOSTS: Final = 16
 MAX_AGENTS: Final = 10_000
 MAX_WEIGHT: Final = 65_535
@@ -455,10 +457,10 @@ class NotifyRecord(Struct, frozen=True):
     record: bytes
 
 
-class ReportIncident(Struct, frozen=True):
+class ReportIncident(Struct, frozen=True, kw_only=True):
     """Report a problem that needs the operator's attention."""
 
-    kind: str
+    kind: IncidentKind
     source: str
     reason: str
 

@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from zmesh.core.membership.detector import FailureDetector
-from zmesh.core.membership.messages import Departure, Removal, ReportIncident, RulingNews, RulingsChanged
+from zmesh.core.membership.messages import Departure, Removal, RulingNews, RulingsChanged
 from zmesh.core.membership.view import MembershipState
+from zmesh.incidents import IncidentKind
 
 EXCHANGE_S: Final = 1.0  # between two exchanges with one neighbour; doubled while they bring nothing new
 MAX_EXCHANGE_S: Final = 64.0
@@ -128,7 +129,7 @@ class RulingExchange:
         state = self.state
         own_end = self._keeper.revocation_of(state.own.certificate)
         if own_end and not self._has_told_own:
-            state.effects.append(ReportIncident("revoked", state.own.node_id, own_end))
+            state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_end)
         self._has_told_own = bool(own_end)
         for node_id, certificate in list(state.excluded.items()):
             if not self._keeper.revocation_of(certificate):

@@ -32,6 +32,7 @@ from zmesh.core.membership.messages import (
     signed,
 )
 from zmesh.core.membership.view import MembershipState
+from zmesh.incidents import IncidentKind
 
 
 class Suspect(Struct):
@@ -198,7 +199,7 @@ class ViewSteward:
         self.state.send_to(conflict.contact, JoinRefusal("duplicate_name", incarnation))
         name = conflict.node_id
         reason = f"a second node that calls itself {name} was refused: choose another name, or stop that one"
-        self.state.report("duplicate_name", name, reason)
+        self.state.report(IncidentKind.DUPLICATE_NAME, source=name, reason=reason)
 
     def _take_left(self, left: Left) -> None:
         member, newcomer = self.state.member(left.node_id), self.alive.get(left.node_id)

@@ -45,6 +45,7 @@ from zmesh.core.membership.messages import (
     outlives,
 )
 from zmesh.errors import check
+from zmesh.incidents import IncidentKind
 
 if TYPE_CHECKING:
     import random
@@ -422,8 +423,8 @@ class MembershipState:
         if contact.node_id not in self.excluded:
             self.effects.append(SendToNode(contact, message))
 
-    def report(self, kind: str, source: str, reason: str) -> None:
-        self.effects.append(ReportIncident(kind, source, reason))
+    def report(self, kind: IncidentKind, *, source: str, reason: str) -> None:
+        self.effects.append(ReportIncident(kind=kind, source=source, reason=reason))
 
 
 # -- records: docs/spec/06-membership.md, section 7 --------------------------------------------------------------------

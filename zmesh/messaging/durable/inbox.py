@@ -30,6 +30,7 @@ from zmesh.core.durable import (
 )
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, PeerLost, ProtocolViolation, Refused
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.messaging.durable.outbox import CACHED_BYTES, RETRY_S, MeshView, on_clock, read_payloads
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
@@ -177,14 +178,13 @@ class DurableInbox:
         silence_s: float,
         *,
         mesh: MeshView,
-        report: Callable[[str, str, str], object],
         room_made: Callable[[], object],
     ) -> None:
         """Reads the journal, which blocks. ``room_made`` is called when ``held_bytes`` has decreased."""
         self._runtime = runtime
         self._mesh = mesh
         self._notes = notes
-        self._report = report
+        self._incidents = runtime.incidents
         self._room_made = room_made
         self.table = InboxTable(journal)
         # Seeded: each start draws other numbers, and a simulation that is repeated draws the same.
@@ -203,7 +203,9 @@ class DurableInbox:
         self.outcomes: dict[str, int] = {}
         self._unsaved_dead_letters: dict[tuple[int, int], StreamKey] = {}  # not committed yet, by row and number
         self._dispatcher = InboxDispatcher(runtime, mailboxes, self._go_on, silence_s)
-        self._updates = InboxUpdates(runtime.loop, self.table, report, lambda: self._is_leaving, self._on_dead_letters)
+        self._updates = InboxUpdates(
+            runtime.loop, self.table, self._incidents, lambda: self._is_leaving, self._on_dead_letters
+        )
         self._restored = self.table.load_now()
 
     def start(self) -> None:
@@ -264,7 +266,8 @@ class DurableInbox:
             if error is None:
                 self._stored(judged, fresh)
                 return
-            self._report("journal_failed", f"durable messages cannot be stored, and are sent again: {error}", "")
+            reason = f"durable messages cannot be stored, and are sent again: {error}"
+            self._incidents.report(IncidentKind.JOURNAL_FAILED, source="", reason=reason)
             now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
             self.machine.undo(now, [run_of(stored, now, wall_ms) for stored in fresh])
             self.held_bytes -= size
@@ -535,7 +538,7 @@ class DurableInbox:
             f"message {message_id} to agent {stored.to_agent} is a dead letter ({effect.error[:200]!r}): "
             "'zmesh dead-letters list' and network.dead_letters() list them; replay or purge them"
         )
-        self._report("dead_letter", reason, str(stored.to_agent))
+        self._incidents.report(IncidentKind.DEAD_LETTER, source=str(stored.to_agent), reason=reason)
         self._end(run, FailedAttempts(effect.error, self._runtime.wall_ms(), effect.attempts))
 
     def _ids_of(self, run: InboxRun) -> list[str]:
@@ -657,14 +660,14 @@ class InboxUpdates:
         self,
         loop: asyncio.AbstractEventLoop,
         table: InboxTable,
-        report: Callable[[str, str, str], object],
+        incidents: IncidentLog,
         is_leaving: Callable[[], bool],
         on_dead_letters: Callable[[Iterable[NewDeadLetter]], None],
     ) -> None:
         """``on_dead_letters`` gets the dead letters that are committed."""
         self._loop = loop
         self.table = table
-        self._report = report
+        self._incidents = incidents
         self._is_leaving = is_leaving
         self._on_dead_letters = on_dead_letters
         self._ended = EndedMessages()
@@ -705,7 +708,8 @@ class InboxUpdates:
             try:
                 return await called_back(lambda done: self.table.note_attempts(attempts, done))
             except JournalError as error:
-                self._report("journal_failed", f"a durable message cannot be handed out: {error}", "")
+                reason = f"a durable message cannot be handed out: {error}"
+                self._incidents.report(IncidentKind.JOURNAL_FAILED, source="", reason=reason)
             await asyncio.sleep(RETRY_S)
 
     def _write_soon(self) -> None:
@@ -748,7 +752,8 @@ class InboxUpdates:
     def deleted(self, ended: EndedMessages, error: Exception | None) -> None:
         """Finish a transaction. A failed one is repeated: else the next process would hand out the messages again."""
         if error is not None and not self._is_leaving():
-            self._report("journal_failed", f"messages that are handled cannot be deleted yet: {error}", "")
+            reason = f"messages that are handled cannot be deleted yet: {error}"
+            self._incidents.report(IncidentKind.JOURNAL_FAILED, source="", reason=reason)
             self._loop.call_later(RETRY_S, self._delete_again, ended)
         elif ended is self._writing:
             self.uncommitted -= ended.count

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, Self
 
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.messaging.arguments import check_agent_id, check_destination, check_terms, checked_letters
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
@@ -74,7 +75,6 @@ class DurableMessages:
         *,
         mesh: Callable[[], MeshView],
         link_to: Callable[[str], Outbox],
-        report: Callable[[str, str, str], object],
         limit_bytes: int,
         inbox_limit_bytes: int,
         attempts: int,
@@ -84,8 +84,7 @@ class DurableMessages:
         """``storage`` is None for a node without a disk.
 
         ``silence_s`` is how long a handler may show no sign of work, ``takeover_s`` how long a silent node keeps work
-        that any of several agents may do. ``report`` gets the kind, the reason and the source of a problem that the
-        node's operator must know.
+        that any of several agents may do.
         """
         self._runtime = runtime = plane.runtime
         self._dispatcher = plane.dispatcher
@@ -95,7 +94,7 @@ class DurableMessages:
         self._silence_s = silence_s
         self._takeover_s = takeover_s
         self._link_to = link_to
-        self.report = report
+        self._incidents = runtime.incidents
         self._limit_bytes = limit_bytes
         self._inbox_limit_bytes = inbox_limit_bytes
         self._attempts = attempts
@@ -121,7 +120,8 @@ class DurableMessages:
             try:
                 await self._open()
             except JournalError as error:
-                self.report("journal_failed", f"{error}; until then its messages wait", str(self._storage))
+                reason = f"{error}; until then its messages wait"
+                self._incidents.report(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 self._runtime.spawn(self.keep_opening())
 
     async def keep_opening(self) -> None:
@@ -174,7 +174,6 @@ class DurableMessages:
                 self._attempts,
                 self._silence_s,
                 mesh=self._mesh(),
-                report=self.report,
                 room_made=self._room_made,
             )
         except BaseException:
@@ -183,9 +182,9 @@ class DurableMessages:
         return journal, outbox, inbox
 
     def _on_loss(self, loss: JournalLoss) -> None:
-        if loss.cause == "dead_letter_dropped":
+        if loss.cause == IncidentKind.DEAD_LETTER_DROPPED:
             self._runtime.statistics.dead_letter_dropped += loss.count
-        self.report(loss.cause, loss.detail, str(self._storage))
+        self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
@@ -350,7 +349,7 @@ class DurableMessages:
                 "(durable_inbox_limit_bytes), and more wait at their senders: let the agents handle them, or raise the "
                 "limit"
             )
-            self.report("inbox_full", reason, str(self._storage))
+            self._incidents.report(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
         elif len(self._pending) == 1:
             self._runtime.spawn(self._open_for_pending())
 
@@ -377,7 +376,8 @@ class DurableMessages:
                 await self._open()
             except JournalError as error:
                 self._obstacle = str(error)
-                self.report("journal_failed", f"durable messages cannot be stored: {error}", str(self._storage))
+                reason = f"durable messages cannot be stored: {error}"
+                self._incidents.report(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 await asyncio.sleep(RETRY_S)
 
     # -- dead letters --------------------------------------------------------------------------------------------------
@@ -690,13 +690,11 @@ def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
         journal.close()
 
 
-async def report_messages_elsewhere(
-    journals: Callable[[], Mapping[str, Path]], report: Callable[[str, str, str], object]
-) -> None:
+async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], incidents: IncidentLog) -> None:
     """Report the journals of stopped nodes that hold messages to send.
 
     This is for a node that was given no name: its messages may wait under the name that it had before. ``journals``
-    returns the files of nodes that do not run, by their names; ``report`` takes kind, reason, source.
+    returns the files of nodes that do not run, by their names.
     """
 
     def holding_messages() -> list[tuple[str, Path]]:
@@ -709,7 +707,7 @@ async def report_messages_elsewhere(
             f"are for an agent that will not come, 'zmesh dead-letters list --waiting --node {name}' shows their "
             f"receivers, and 'zmesh dead-letters purge --waiting --node {name} --to ID' deletes them"
         )
-        report("messages_elsewhere", reason, name)
+        incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
 
 
 # -- reports about messages, for ``why`` -------------------------------------------------------------------------------

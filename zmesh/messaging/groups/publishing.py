@@ -42,6 +42,7 @@ from zmesh.core.broadcast import (
 from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import MAX_QUEUES, NodeRecord
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, UsageError
+from zmesh.incidents import IncidentKind
 from zmesh.interfaces import Outlet, PeerAddress, Seal
 from zmesh.messaging.arguments import (
     check_callback,
@@ -746,7 +747,7 @@ class PublishedTopic(SendQueue):
                     "node %s lags behind in %r: publishing continues without waiting", effect.node_id, self.topic
                 )
                 reason = "it is too slow for what is published here; publishing continues without waiting"
-                self._runtime.report("lagging_subscriber", reason, effect.node_id)
+                self._runtime.incidents.report(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
                 self.update_room()
             elif isinstance(effect, TellSubscriber):
                 kind = TopicNoteKind[effect.note.name]

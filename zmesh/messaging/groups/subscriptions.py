@@ -30,6 +30,7 @@ from zmesh.core.broadcast import (
 )
 from zmesh.core.life import LossCause
 from zmesh.errors import ProtocolViolation, Refused
+from zmesh.incidents import IncidentKind
 from zmesh.interfaces import PeerAddress, Subscription
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Batch, Creditor, Mailbox, Mailboxes
@@ -327,7 +328,7 @@ class Subscriptions:
             self._forget_idle(peer)
         if len(peer.feeds) >= MAX_TOPICS_PER_PEER:
             reason = f"it publishes to more than {MAX_TOPICS_PER_PEER} groups"
-            self._runtime.report("too_many_groups", reason, peer.node_id)
+            self._runtime.incidents.report(IncidentKind.TOO_MANY_GROUPS, source=peer.node_id, reason=reason)
             return None
         try:
             is_wanted = self._members.is_received(topic) and (topic != BROADCAST_TOPIC or self._hears_broadcasts)

@@ -15,6 +15,7 @@ from msgspec import Struct
 from zmesh.core.membership.messages import NodeRecord, StrongPart
 from zmesh.core.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
 from zmesh.errors import JournalError, KeystoreError, NetworkError
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.registry.registry import Registry
 from zmesh.security.access import AccessControl
 from zmesh.state.channel import Channel, Service
@@ -91,7 +92,7 @@ class StrongService:
         settings: MemberSettings,
         planning: VoterSettings,
         announce: Callable[[StrongPart], None],
-        report: Callable[[str, str, str], object],
+        incidents: IncidentLog,
         has_met: Callable[[], bool],
         access: AccessControl,
         least_wait_s: float,
@@ -100,7 +101,7 @@ class StrongService:
         self.member: Member | None = None
         self._channel, self._registry, self._clock = channel, registry, clock
         self._settings, self._own = settings, settings.own
-        self._announce, self._report, self._has_met = announce, report, has_met
+        self._announce, self._incidents, self._has_met = announce, incidents, has_met
         self._loop = asyncio.get_running_loop()
         self._began_at = clock()
         self._least_wait_s = least_wait_s
@@ -287,7 +288,7 @@ class StrongService:
             "can have two holders. Decide which one stays. Stop the nodes that hold the other, remove strong.sqlite "
             "from their directories, and start them again"
         )
-        self._report("strong_store_differs", reason, node_id)
+        self._incidents.report(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
 
     def _session_lost(self, node_id: str) -> None:
         """Handle the end of a session with a node, which normally means that the node has restarted."""
@@ -329,7 +330,8 @@ class StrongService:
             await work
         except (JournalError, KeystoreError) as error:
             where = str(self._settings.storage)
-            self._report("strong_failed", f"this node cannot hold the strong store: {error}", where)
+            reason = f"this node cannot hold the strong store: {error}"
+            self._incidents.report(IncidentKind.STRONG_FAILED, source=where, reason=reason)
 
     def _asked_to_found(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
@@ -345,7 +347,8 @@ class StrongService:
             await self._open(group_id, founds=True)
         elif not self._is_up(name) and self._clock() - self._began_at > MEETING_S:
             reason = f"no node that has the strong store can be reached from here: start {name}, which began it"
-            self._report("strong_founder_absent", f"{reason}, or another that has it", name)
+            reason = f"{reason}, or another that has it"
+            self._incidents.report(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
             self._send(asked_by, NotLeader(FOUNDING, "", [name]))
 
     async def _open(self, group_id: bytes, *, founds: bool) -> None:
@@ -354,9 +357,8 @@ class StrongService:
             self._file = await asyncio.to_thread(self._open_file)
         file = self._file
         if file.damage:
-            self._report(
-                "strong_damaged", f"this node does not vote until the leader has added it again: {file.damage}", ""
-            )
+            reason = f"this node does not vote until the leader has added it again: {file.damage}"
+            self._incidents.report(IncidentKind.STRONG_DAMAGED, source="", reason=reason)
             return
         if group_id and not file.group_id:
             await (file.found if founds else file.enter)(group_id, self._own)
@@ -379,7 +381,7 @@ class StrongService:
             self.member.written(token, error)
 
     def _found_damaged(self, loss: JournalLoss) -> None:
-        self._report(loss.cause, loss.detail, str(self._settings.storage))
+        self._incidents.report(IncidentKind(loss.cause), source=str(self._settings.storage), reason=loss.detail)
 
     def _become_member(self, file: MemberDisk) -> None:
         if not self._is_leaving:
