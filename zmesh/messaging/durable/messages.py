@@ -182,9 +182,10 @@ class DurableMessages:
         return journal, outbox, inbox
 
     def _on_loss(self, loss: JournalLoss) -> None:
-        if loss.cause == IncidentKind.DEAD_LETTER_DROPPED:
+        kind = IncidentKind(loss.cause)
+        if kind is IncidentKind.DEAD_LETTER_DROPPED:
             self._runtime.statistics.dead_letter_dropped += loss.count
-        self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
+        self._incidents.report(kind, source=str(self._storage), reason=loss.detail)
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
