@@ -411,8 +411,8 @@ class Session:
 
     def _leave_work(self, number: int) -> None:
         work = self._works.pop(number)
-        if not work.ended.done():  # the requester has given up
-            work.ended.cancel()
+        work.ended.cancel()  # a handler that was cancelled while it awaited the answer has done so already
+        if work.ended.cancelled():  # the requester has given up
             self._tell(op.CancelOp(number))
 
     def _end_work(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:

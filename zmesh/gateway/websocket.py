@@ -121,6 +121,7 @@ class SessionTable:
                 held.connection.close_soon(Closing(CLOSE_ELSEWHERE, "Elsewhere", "the session has a new connection"))
             if held.ending is not None:
                 held.ending.cancel()
+            self._away.pop(held.name, None)
         held.connection = connection
         if self._checking is None:
             self._check_later()
