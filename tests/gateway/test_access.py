@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import json
 import sys
 from pathlib import Path
 
@@ -13,12 +15,17 @@ from starlette.routing import Mount
 
 import zmesh
 from tests.gateway.gateways import gateway, new_token, served, shown
+from tests.gateway.simulated import at_desk
 from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.gateway import app
+from zmesh.gateway.access import MAX_SPEAKERS, VALID_S
 from zmesh.gateway.limits import Limits, Load, TooMuch
+from zmesh.gateway.rest import PART_S
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.model import now_ms
-from zmesh.security import Tokens
+from zmesh.security import Token
+from zmesh.security.keys import save
+from zmesh.security.tokens import TokenFile
 
 POLICY = b"""
 [visitors]
@@ -63,8 +70,11 @@ async def test_nobody_gets_in_without_a_token(tmp_path: Path, headers: dict[str,
 
 
 @in_loop
-async def test_a_token_expires(tmp_path: Path) -> None:
+async def test_a_token_counts_as_a_bearers_until_it_expires(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (network, client):
+        for scheme, expected in (("bearer", 200), ("Basic", 401)):
+            headers = {"Authorization": f"{scheme} {new_token(network)}"}
+            assert (await status(client, "GET", "/v1/nodes", headers=headers))[0] == expected
         assert (await status(client, "GET", "/v1/nodes", headers=shown(new_token(network, valid_s=0.0))))[0] == 401
 
 
@@ -89,6 +99,7 @@ async def test_a_token_may_do_no_more_than_it_was_made_for(tmp_path: Path) -> No
             ("POST", "/v1/counter/rooms/visits"),
             ("GET", "/v1/listen/news"),
             ("GET", "/v1/watch?strong=true&prefix=door"),
+            *(("GET", f"/v1/{name}") for name in ("losses", "incidents", "audit", "leaders", "why/desk:1:desk:1")),
         ):
             assert (await status(client, method, path, **limited))[0] == 403, path
         async with client.get("/v1/state", **limited) as answer:
@@ -122,6 +133,58 @@ async def test_the_policy_of_the_mesh_says_what_a_role_may(tmp_path: Path) -> No
         assert refused == {"subscribe to news": 1, "ask clean": 1, "send to agent 8": 1, "ask map": 1, "read door": 1}
 
 
+@pytest.mark.parametrize("terms", [{"roles": ["guest"]}, {"may": ["read rooms/>"]}])
+@at_desk
+async def test_lists_and_watches_leave_out_keys_that_the_role_or_the_token_may_not_read(desk, terms):
+    state, token = desk.network.state, desk.token(**terms)
+    await desk.network.apply_policy(POLICY)
+    for key in ("door", "rooms/hall"):
+        await state.put(key, b"1234")
+        await state.strong(key).put(b"1234")
+    for target in ("/v1/state", "/v1/state?strong=true"):
+        _, listed = await desk.call("GET", target, token)
+        assert [value["key"] for value in json.loads(listed)] == ["rooms/hall"]
+    watch = desk.begin("GET", "/v1/watch", token)
+    assert (await watch.status(), (await watch.event())[1]["key"]) == (200, "rooms/hall")
+
+
+@at_desk
+async def test_a_token_with_a_role_and_limits_may_do_only_what_both_allow(desk):
+    await desk.network.apply_policy(POLICY)
+    token = desk.token(roles=["guest"], may=["read rooms/hall", "read door"])
+    keys = ("door", "rooms/attic", "rooms/hall")
+    for key in keys:
+        await desk.network.state.put(key, b"")
+    assert [(await desk.call("GET", f"/v1/state/{key}", token))[0] for key in keys] == [403, 403, 200]
+    assert [value["key"] for value in json.loads((await desk.call("GET", "/v1/state", token))[1])] == ["rooms/hall"]
+
+
+@at_desk
+async def test_a_watch_of_a_strong_key_ends_when_a_new_policy_forbids_it(desk):
+    door = desk.network.state.strong("door")
+    await door.put(b"1234")
+    watch = desk.begin("GET", "/v1/watch?strong=true&prefix=door", desk.token(roles=["guest"]))
+    assert (await watch.status(), (await watch.event())[1]["payload"]) == (200, "1234")
+    await desk.network.apply_policy(POLICY)
+    await door.put(b"5678")
+    assert (await watch.event())[1].get("error") == "Refused"
+
+
+@at_desk
+async def test_an_agent_may_be_named_by_its_id_if_one_of_its_capabilities_may_be_asked(desk):
+    await desk.network.register_agent(8, ["lock", "map"], handler=lambda message: b"")
+    await desk.network.register_agent(9, handler=lambda message: b"")
+    token = desk.token(may=["ask map"])
+    assert [(await desk.call("POST", f"/v1/request/{to}", token))[0] for to in (7, 8, 9, 99)] == [403, 200, 403, 403]
+
+
+@at_desk
+async def test_a_token_may_be_made_for_what_operators_see(desk):
+    status, refusal = await desk.call("GET", "/v1/incidents", desk.token(may=["read >"]))
+    assert (status, b"--may administer" in refusal) == (403, True)
+    assert (await desk.call("GET", "/v1/incidents", desk.token(may=["administer"])))[0] == 200
+
+
 @in_loop
 async def test_a_handler_can_see_whose_token_has_asked(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (network, client):
@@ -136,33 +199,38 @@ async def test_a_handler_can_see_whose_token_has_asked(tmp_path: Path) -> None:
                 assert await answer.read() == who.encode()
 
 
-@in_loop
-async def test_who_has_no_valid_token_any_more_is_no_agent_any_more(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.gateway.access.VALID_S", 0.01)
-    async with gateway(tmp_path) as (network, client):
-        await network.register_agent(7, handler=lambda message: message.payload)
+@at_desk
+async def test_a_token_has_one_agent_until_it_is_revoked(desk):
+    for _ in range(2):  # the second time with a new token of the same name
+        anna = desk.token("anna")
+        assert await asyncio.gather(*(desk.call("POST", "/v1/request/7", anna) for _ in range(5))) == [(200, b"")] * 5
+        await asyncio.sleep(2 * VALID_S + 1)
+        assert desk.speakers() == ["anna"]
+        desk.revoke("anna")
+        await asyncio.sleep(VALID_S)
+        assert desk.speakers() == []
 
-        def speakers() -> list[str]:
-            return [agent.metadata["token"] for agent in network.registry.agents() if "token" in agent.metadata]
 
-        for _ in range(2):  # the second time with a new token of the same name
-            anna = {"headers": shown(new_token(network, "anna")), "data": b""}
-            asked = [status(client, "POST", "/v1/request/7", **anna) for _ in range(5)]
-            assert await asyncio.gather(*asked) == [(200, "")] * 5
-            assert speakers() == ["anna"]
-            async with client.ws_connect("/v1/socket", protocols=["zmesh-v1"]) as socket:
-                await socket.send_json({"op": "hello", "token": anna["headers"]["Authorization"].split()[1]})
-                assert (await socket.receive_json())["op"] == "welcome"
-                await socket.send_json({"op": "token", "id": 1, "token": new_token(network)})
-                assert (await socket.receive_json())["op"] == "done"
-                Tokens(tmp_path / network.config.mesh_name).revoke("anna", now_ms())
-                for number in range(2, 22):  # while the gateway looks after its agents
-                    await socket.send_json({"op": "request", "id": number, "to": "7", "text": "still here"})
-                    assert (await socket.receive_json())["text"] == "still here"
-                await socket.send_json({"op": "bye"})
-            await until(lambda: speakers() == [], "it has left")
+@at_desk
+async def test_a_new_token_does_not_inherit_the_agent_of_an_old_one_with_its_name(desk):
+    await desk.network.register_agent(8, handler=lambda message: b"%d" % message.from_agent)
+    old = await desk.call("POST", "/v1/request/8", desk.token("anna"))
+    desk.revoke("anna")
+    anna = desk.token("anna")
+    new = await desk.call("POST", "/v1/request/8", anna)
+    await asyncio.sleep(VALID_S + 1)
+    assert await desk.call("POST", "/v1/request/8", anna) == new != old
+    assert desk.speakers() == ["anna"]
+
+
+@at_desk
+async def test_callers_beyond_the_limit_share_one_agent(desk):
+    texts = [f"zmt_{number}" for number in range(MAX_SPEAKERS + 2)]
+    tokens = tuple(Token(text, hashlib.sha256(text.encode()).digest(), 0, 2 * now_ms()) for text in texts)
+    save(desk.network.config.home / "simulated" / "tokens.msgpack", TokenFile(tokens))
+    gateway = desk.application.state.gateway
+    first, *_, last, one, other, again = [await gateway.agent_of(gateway.caller(text)) for text in (*texts, texts[0])]
+    assert (one is other, one is last, first is again, len(desk.speakers())) == (True, False, True, MAX_SPEAKERS)
 
 
 @in_loop
@@ -175,7 +243,7 @@ async def test_pages_of_others_may_not_call(tmp_path: Path) -> None:
             serving(network, ServerSettings(origins=(f"{friend}/",))) as url,
             aiohttp.ClientSession(url, headers=token) as client,
         ):
-            for origin, expected in ((friend, 200), (url, 200), (stranger, 403), ("null", 403)):
+            for origin, expected in ((friend, 200), (url, 200), (stranger, 403), (f"{url}0", 403), ("null", 403)):
                 async with client.get("/v1/nodes", headers={"Origin": origin}) as answer:
                     allowed = answer.headers.get("Access-Control-Allow-Origin")
                     assert (answer.status, allowed == friend) == (expected, origin == friend)
@@ -224,8 +292,9 @@ async def test_only_so_many_requests_are_open_at_a_time(tmp_path: Path) -> None:
             with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
                 await client.ws_connect("/v1/socket")
             assert refused.value.status == 503
-        while (await status(client, "GET", "/v1/nodes"))[0] == 503:
-            pass  # the server is about to notice that the streams are closed
+        async with asyncio.timeout(PATIENCE_S):
+            while (await status(client, "GET", "/v1/nodes"))[0] == 503:
+                pass  # the server is about to notice that the streams are closed
 
 
 @in_loop
@@ -264,10 +333,36 @@ async def test_who_says_nothing_is_not_waited_for(tmp_path: Path, monkeypatch: p
     async with gateway(tmp_path) as (network, client):
         port, token = await port_of(client), new_token(network).encode()
         head = b"POST /v1/request/7 HTTP/1.1\r\nHost: desk\r\nAuthorization: Bearer " + token + b"\r\n"
-        monkeypatch.setattr("zmesh.gateway.rest.PART_S", 0.05)
-        assert (await heard(port, head + b"Content-Length: 9\r\n\r\nhalf")).startswith(b"HTTP/1.1 400")
         monkeypatch.setattr("zmesh.gateway.server.HEADER_S", 0.05)
         assert [await heard(port, said) for said in (b"", head)] == [b"", b""]
+
+
+@at_desk
+async def test_a_payload_may_come_slowly_but_must_go_on(desk):
+    slow, stuck = (desk.begin("POST", "/v1/request/7", desk.token(), None) for _ in range(2))
+    stuck.write(b"half")
+    for part in (b"a", b"b", b"c"):
+        await asyncio.sleep(PART_S - 1)
+        slow.write(part, is_last=part == b"c")
+    assert (await slow.status(), await slow.part(), await stuck.status()) == (200, b"ABC", 400)
+
+
+@at_desk
+async def test_a_payload_that_is_announced_as_too_large_is_not_waited_for(desk):
+    length = {"Content-Length": str(desk.network.config.max_message_bytes + 1)}
+    assert await desk.begin("POST", "/v1/request/7", desk.token(), None, **length).status() == 413
+
+
+@at_desk
+async def test_a_payload_takes_room_until_its_request_has_ended(desk):
+    desk.limit(Limits(body_bytes=1000))
+    token = desk.token()
+    first = desk.begin("PUT", "/v1/state/a", token, None)
+    first.write(bytes(600))
+    assert (await desk.call("PUT", "/v1/state/b", token, bytes(401)))[0] == 503
+    first.said.put_nowait({"type": "http.disconnect"})
+    await first.status(), await first.part(), await first.task
+    assert (await desk.call("PUT", "/v1/state/b", token, bytes(1000)))[0] == 200
 
 
 @in_loop
@@ -325,6 +420,27 @@ async def test_answers_that_wait_for_slow_callers_fit_into_memory_too(tmp_path: 
         await network.register_agent(7, handler=lambda message: bytes(int(message.payload)))
         for size, status_code in ((900, 200), (1001, 503), (900, 200)):
             assert (await status(client, "POST", "/v1/request/7", data=b"%d" % size))[0] == status_code
+
+
+def test_a_token_gains_requests_with_time_and_saves_no_more_than_a_burst(monkeypatch):
+    def granted_at(now):
+        monkeypatch.setattr("zmesh.gateway.limits.monotonic", lambda: now)
+        for count in range(10):
+            try:
+                load.count("anna")
+            except TooMuch as refusal:
+                return count, refusal.retry_s
+        return None
+
+    load = Load(Limits(requests_per_s=0.25, burst=3))
+    assert [granted_at(now) for now in (0, 2.5, 4, 13, 1000)] == [(3, 4), (0, 2), (1, 4), (2, 3), (3, 4)]
+
+
+def test_a_request_that_has_failed_leaves_its_place_to_the_next():
+    load = Load(Limits(open=1))
+    for _ in range(2):
+        with pytest.raises(ValueError, match="its own"), load.request():
+            raise ValueError("its own")
 
 
 def test_the_bodies_of_all_requests_fit_into_memory() -> None:

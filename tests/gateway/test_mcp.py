@@ -17,9 +17,12 @@ from mcp.client.streamable_http import streamable_http_client
 
 import zmesh
 from tests.gateway.gateways import gateway, new_token, shown
+from tests.gateway.simulated import at_desk
 from tests.integration.meshes import PATIENCE_S, in_loop, until
-from zmesh.model import now_ms
-from zmesh.security import Tokens
+from zmesh.gateway.access import VALID_S
+from zmesh.gateway.assistant import MOST_LISTED, MOST_MESSAGES, MOST_WAIT_S, AllRights, Assistant
+from zmesh.gateway.mcp import CURRENT, VERSION
+from zmesh.gateway.mcp_http import ToolCall
 
 ACCEPT = {"Accept": "application/json, text/event-stream"}
 
@@ -158,20 +161,6 @@ async def test_a_message_is_not_read_by_a_connection_that_has_closed(tmp_path: P
 
 
 @in_loop
-async def test_an_assistant_leaves_the_mesh_when_its_token_is_revoked(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.gateway.access.VALID_S", 0.01)
-    async with gateway(tmp_path) as (network, client):
-        for _ in range(2):
-            bob = shown(new_token(network, "bob"))
-            assert await read_by_hand(client, bob) == []
-            assert network.registry.agents(capability="bob") != []
-            Tokens(tmp_path / network.config.mesh_name).revoke("bob", now_ms())
-            await until(lambda: network.registry.agents(capability="bob") == [], "it has left")
-
-
-@in_loop
 async def test_a_request_that_is_given_up_is_cancelled(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (network, client):
         begun, cancelled = 0, 0
@@ -213,16 +202,6 @@ async def test_a_token_limits_an_assistant_too(tmp_path: Path) -> None:
                 result = await ada.call_tool(tool, arguments)
                 assert (result.is_error, "does not allow" in result.content[0].text) == (True, True), tool
         assert network.registry.agents(capability="map2") == []  # nor may it offer anything
-
-
-@in_loop
-async def test_a_list_that_is_cut_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.gateway.assistant.MOST_LISTED", 2)
-    async with gateway(tmp_path) as (network, client), assistant(client, new_token(network, "ada")) as ada:
-        for key in "abc":
-            await network.state.put(key, b"")
-        told = json.loads((await ada.call_tool("keys", {})).content[0].text)
-    assert told == {"result": ["a", "b"], "not_listed": 1}
 
 
 @in_loop
@@ -285,3 +264,114 @@ async def test_only_a_request_that_was_read_can_be_answered(tmp_path: Path) -> N
         (second,) = await use(bob, "read")
         await use(bob, "answer", message=second["message"], text="no")
         assert (await asking).payload == b"no"
+
+
+# -- in simulated time -------------------------------------------------------------------------------------------------
+
+
+def call_of(tool, **arguments):
+    params = {"name": tool, "arguments": arguments, "_meta": {VERSION: CURRENT}}
+    return json.dumps({"id": 1, "method": "tools/call", "params": params}).encode()
+
+
+async def told(desk, token, tool, **arguments):
+    """What a tool says; a text if it has failed."""
+    result = json.loads((await desk.call("POST", "/mcp", token, call_of(tool, **arguments)))[1])["result"]
+    return result["content"][0]["text"] if result["isError"] else json.loads(result["content"][0]["text"])
+
+
+@at_desk
+async def test_an_assistant_leaves_the_mesh_when_its_token_is_revoked(desk):
+    for _ in range(2):
+        await told(desk, desk.token("bob"), "read")
+        assert desk.network.registry.agents(capability="bob") != []
+        desk.revoke("bob")
+        await asyncio.sleep(VALID_S + 1)
+        assert desk.network.registry.agents(capability="bob") == []
+
+
+@at_desk
+async def test_an_assistant_with_a_new_token_has_only_the_rights_of_that_token(desk):
+    assert await told(desk, desk.token("bob"), "put", key="door", text="1234") == {"result": "written"}
+    desk.revoke("bob")
+    bob = desk.token("bob", may=["ask shout"])
+    assert "does not allow to read door" in await told(desk, bob, "get", key="door")
+    await asyncio.sleep(VALID_S + 1)
+    assert await told(desk, bob, "ask", to="shout", text="a") == {"result": "A"}
+
+
+@pytest.mark.parametrize("more", [{}, {"not_listed": 1}])
+@at_desk
+async def test_a_list_that_is_cut_says_so(desk, more):
+    keys = [f"{number:03}" for number in range(MOST_LISTED + len(more))]
+    for key in keys:
+        await desk.network.state.put(key, b"")
+    assert await told(desk, desk.token(), "keys") == {"result": keys[:MOST_LISTED], **more}
+
+
+@at_desk
+async def test_an_assistant_reads_only_so_many_messages_at_once_and_waits_only_so_long(desk):
+    bob, loop = desk.token("bob"), asyncio.get_running_loop()
+    began = loop.time()
+    assert await told(desk, bob, "read", wait_s=MOST_WAIT_S + 10) == {"result": []}
+    assert loop.time() - began == pytest.approx(MOST_WAIT_S, abs=1)
+    for _ in range(MOST_MESSAGES + 1):
+        await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
+    await asyncio.sleep(1.0)
+    first = await told(desk, bob, "read")
+    assert (len(first["result"]), first["unread_messages"]) == (MOST_MESSAGES, 1)
+    assert len((await told(desk, bob, "read"))["result"]) == 1
+
+
+@at_desk
+async def test_a_request_waits_for_its_one_answer_however_often_the_assistant_reads(desk):
+    bob = desk.token("bob")
+    await told(desk, bob, "read")
+    asking = asyncio.ensure_future((await desk.network.register_agent()).request(zmesh.Capability("bob"), b"well?"))
+    (message,) = (await told(desk, bob, "read", wait_s=1))["result"]
+    number = message["message"]
+    assert await told(desk, bob, "read") == {"result": []}
+    assert "there is no message" in await told(desk, bob, "answer", message=number + 1, text="")
+    assert await told(desk, bob, "answer", message=number, text="yes") == {"result": "answered"}
+    assert "does not wait for an answer" in await told(desk, bob, "answer", message=number, text="no")
+    assert (await asking).payload == b"yes"
+
+
+@at_desk
+async def test_messages_whose_answer_could_not_be_sent_come_again(desk):
+    bob = Assistant("bob", AllRights())
+    await bob.enter(desk.network)
+    await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
+    events = ToolCall(bob, json.loads(call_of("read", wait_s=1)), lambda: None).events()
+    await anext(events)
+    assert bob.inbox.unread == 0
+    await events.aclose()  # the connection has closed while that event was written
+    assert bob.inbox.unread == 1
+
+
+@at_desk
+async def test_a_request_is_cancelled_only_with_its_own_token_and_session(desk):
+    ada, bob = desk.token("ada"), desk.token("bob")
+    reading = desk.begin("POST", "/mcp", bob, call_of("read", wait_s=60), **{"Mcp-Session-Id": "one"})
+    cancel = json.dumps({"method": "notifications/cancelled", "params": {"requestId": 1}}).encode()
+    for token, session, has_ended in ((ada, "one", False), (bob, "other", False), (bob, "one", True)):
+        await asyncio.sleep(1.0)
+        assert (await desk.call("POST", "/mcp", token, cancel, **{"Mcp-Session-Id": session}))[0] == 202
+        await asyncio.sleep(1.0)
+        assert reading.heard.full() is has_ended
+
+
+@pytest.mark.parametrize(
+    ("changed", "status"),
+    [
+        ({}, 200),
+        ({"Mcp-Name": "=?base64?a2V5cw==?="}, 200),
+        ({"Mcp-Name": "put"}, 400),
+        ({"Mcp-Name": "=?base64?!?="}, 400),
+        ({"Mcp-Method": "ping"}, 400),
+    ],
+)
+@at_desk
+async def test_the_headers_by_which_a_proxy_decides_must_match_the_message(desk, changed, status):
+    headers = {"MCP-Protocol-Version": CURRENT, "Mcp-Method": "tools/call", "Mcp-Name": "keys"} | changed
+    assert (await desk.call("POST", "/mcp", desk.token(), call_of("keys"), **headers))[0] == status

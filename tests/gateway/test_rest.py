@@ -14,12 +14,14 @@ import jsonschema
 import pytest
 
 import zmesh
-from tests.gateway.gateways import gateway, new_token, shown
+from tests.gateway.gateways import gateway
+from tests.gateway.simulated import at_desk
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from zmesh.config import JOINED_LAST
-from zmesh.gateway import rest
+from zmesh.gateway.events import SILENCE_S
+from zmesh.gateway.rest import AHEAD, AHEAD_BYTES
 from zmesh.model import now_ms
-from zmesh.security import Keystore, Tokens
+from zmesh.security import Keystore
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.node import run_line
 
@@ -89,6 +91,8 @@ async def test_an_answer_is_the_bytes_of_the_agent(tmp_path: Path, payload: byte
         async with client.post("/v1/request/7", data=payload) as answer:
             assert (await answer.read(), answer.content_type) == (payload, media_type)
             assert answer.headers["X-Content-Type-Options"] == "nosniff"
+            assert "default-src 'none'" in answer.headers["Content-Security-Policy"]
+            assert answer.headers["Cache-Control"] == "no-store"
 
 
 @in_loop
@@ -249,11 +253,7 @@ async def test_a_handler_is_cancelled_when_its_caller_has_gone(tmp_path: Path) -
 
 
 @in_loop
-@pytest.mark.parametrize(("limit", "most"), [("AHEAD", 5), ("AHEAD_BYTES", 8)])
-async def test_a_group_is_heard_and_a_slow_listener_is_told_what_it_has_missed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
-) -> None:
-    monkeypatch.setattr(rest, limit, most)
+async def test_a_group_is_heard_until_the_listener_goes(tmp_path: Path) -> None:
     async with gateway(tmp_path) as (network, client):
         description, speaker = await described(client), await network.register_agent(7)
         async with client.get("/v1/listen/lab.*") as answer, aclosing(events(answer)) as heard:
@@ -261,20 +261,58 @@ async def test_a_group_is_heard_and_a_slow_listener_is_told_what_it_has_missed(
             name, data = await anext(heard)
             check(description, "listen", 200, "text/event-stream", data)
             assert (name, data["group"], data["key"], data["payload"]) == ("message", "lab.news", "k", "first")
-            for number in range(20):  # in one turn of the event loop, so the listener has no chance
-                await speaker.publish("lab.news", b"%d" % number)
-            missed, got = 0, 0
-            while missed + got < 20:
-                name, data = await anext(heard)
-                check(description, "listen", 200, "text/event-stream", data)
-                missed, got = (missed + data["count"], got) if name == "missed" else (missed, got + 1)
-            assert (missed + got, data["payload"]) == (20, "19")
-            assert missed > 0
         listeners = [agent for agent in network.registry.agents() if agent.metadata.get("kind") == "gateway"]
         await until(
             lambda: not {each.agent_id for each in listeners} & {each.agent_id for each in network.registry.agents()},
             "the listener's agent is gone",
         )
+
+
+@pytest.mark.parametrize(("kept", "size"), [(AHEAD, 4), (8, AHEAD_BYTES // 8)])
+@at_desk
+async def test_a_slow_listener_gets_the_newest_messages_and_is_told_what_it_has_missed(desk, kept, size):
+    token, speaker = desk.token(), await desk.network.register_agent()
+    description = json.loads((await desk.call("GET", "/openapi.json", token))[1])
+    listener = desk.begin("GET", "/v1/listen/news", token)
+    assert await listener.status() == 200
+    await speaker.publish("news", b"first")
+    await asyncio.sleep(1.0)  # the gateway waits until this one is read
+    for number in range(kept + 3):
+        await speaker.publish("news", (b"%d" % number).ljust(size))
+    await asyncio.sleep(1.0)
+    _, missed, *messages = [await listener.event() for _ in range(2 + kept)]
+    check(description, "listen", 200, "text/event-stream", missed[1])
+    assert missed == ("missed", {"count": 3})
+    assert [int(data["payload"]) for _, data in messages] == list(range(3, kept + 3))
+
+
+@at_desk
+async def test_a_caller_waits_as_long_as_it_says_and_for_what_it_says(desk):
+    async def slow(_):
+        await asyncio.sleep(3.0)
+
+    await desk.network.register_agent(8, handler=slow)
+    await desk.network.register_agent(9, handler=lambda message: 1 // 0)
+    token = desk.token()
+    for target, status in (
+        ("request/8", 200),
+        ("request/8?timeout_s=1", 504),
+        ("request/9", 502),
+        ("send/9", 202),
+        ("send/9?until=handled", 502),
+    ):
+        assert (await desk.call("POST", f"/v1/{target}", token))[0] == status, target
+
+
+@pytest.mark.parametrize("strong", ["false", "true"])
+@at_desk
+async def test_a_key_is_removed_when_its_time_is_over(desk, strong):
+    token, key = desk.token(), f"/v1/state/door?strong={strong}"
+    await desk.call("PUT", f"{key}&ttl_s=5", token, b"1234")
+    assert await desk.call("GET", key, token) == (200, b"1234")
+    await asyncio.sleep(10.0)
+    assert (await desk.call("GET", key, token))[0] == 404
+    assert json.loads((await desk.call("DELETE", key, token))[1])["was_there"] is False
 
 
 @in_loop
@@ -337,18 +375,16 @@ async def test_to_ask_for_the_head_of_a_stream_leaves_the_connection_free(tmp_pa
         writer.close()
 
 
-@in_loop
-async def test_a_token_that_is_revoked_ends_what_it_has_begun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with gateway(tmp_path) as (network, client):
-        monkeypatch.setattr("zmesh.gateway.events.SILENCE_S", 0.05)
-        guest = shown(new_token(network, "guest"))
-        async with client.get("/v1/events", headers=guest) as answer, aclosing(events(answer)) as changes:
-            await anext(changes)
-            Tokens(tmp_path / network.config.mesh_name).revoke("guest", now_ms())
-            found = [event async for event in changes]
-            assert (found[-1][0], found[-1][1]["error"]) == ("error", "NotLetIn")
-        async with client.get("/v1/nodes", headers=guest) as answer:
-            assert answer.status == 401
+@at_desk
+async def test_a_token_that_is_revoked_ends_what_it_has_begun(desk):
+    guest = desk.token("guest")
+    listener = desk.begin("GET", "/v1/listen/news", guest)
+    assert (await listener.status(), await listener.part()) == (200, b": zmesh\n\n")
+    assert await listener.part() == b":\n\n"  # which keeps proxies connected
+    desk.revoke("guest")
+    async with asyncio.timeout(SILENCE_S + 1):
+        assert (await listener.event())[1]["error"] == "NotLetIn"
+    assert (await desk.call("GET", "/v1/nodes", guest))[0] == 401
 
 
 @in_loop

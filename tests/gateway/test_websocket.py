@@ -3,96 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import io
-import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Self
 
-import msgpack
 import pytest
-from websockets.asyncio.client import ClientConnection, connect
+from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 import zmesh
-from tests.gateway.gateways import new_token, served
+from tests.gateway.clients import Client, Op
+from tests.gateway.gateways import new_token
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import AgentNetwork
-from zmesh.gateway import app, flow, session, websocket
+from zmesh.gateway import flow, session, websocket
 from zmesh.gateway.protocol import JSON_PROTOCOL, MSGPACK_PROTOCOL
 from zmesh.gateway.server import ServerSettings, serving
-from zmesh.model import now_ms
-from zmesh.security import Tokens
-
-Op = dict[str, Any]
-UNCOUNTED = ("welcome", "bye", "ack")
-
-
-class Client:
-    """A client that does the least that the protocol wants."""
-
-    def __init__(self, url: str, protocol: str = JSON_PROTOCOL) -> None:
-        self._url = url.replace("http", "ws") + "/v1/socket"
-        self._protocol = protocol
-        self._ops: list[Op] = []
-        self._last_id = 0
-        self.received = 0
-        self.welcome: Op = {}
-
-    async def begin(self, **hello: Any) -> Self:
-        """Connect, and say hello."""
-        self.socket: ClientConnection = await connect(self._url, subprotocols=[self._protocol])
-        self._ops.clear()
-        await self.send(op="hello", **hello)
-        self.welcome = await self.next()
-        return self
-
-    async def resume(self, **hello: Any) -> Self:
-        """Break the connection, and go on with another."""
-        self.socket.transport.abort()
-        return await self.begin(session=self.welcome["session"], received=self.received, **hello)
-
-    async def send(self, **op: Any) -> None:
-        await self.socket.send(json.dumps(op) if self._protocol == JSON_PROTOCOL else msgpack.packb(op))
-
-    async def next(self) -> Op:
-        """The next op."""
-        while not self._ops:
-            async with asyncio.timeout(PATIENCE_S):
-                received = await self.socket.recv()
-            if isinstance(received, str):
-                self._ops = [json.loads(line) for line in received.split("\n")]
-            else:
-                self._ops = list(msgpack.Unpacker(io.BytesIO(received)))
-        op = self._ops.pop(0)
-        self.received += op["op"] not in UNCOUNTED
-        return op
-
-    async def so_far(self) -> list[Op]:
-        """What has come by now."""
-        await self.send(op="ping")
-        came = []
-        while (op := await self.next())["op"] != "ack":
-            came.append(op)
-        return came
-
-    async def ask(self, name: str, **fields: Any) -> Op:
-        """Have something done. Returns the next op with its id."""
-        self._last_id = number = self._last_id + 1
-        await self.send(op=name, id=number, **fields)
-        while (answer := await self.next()).get("id") != number:
-            pass
-        return answer
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self.socket.close()
 
 
 @asynccontextmanager
@@ -239,14 +165,13 @@ async def test_a_slow_client_is_told_what_it_missed_and_others_miss_nothing(tmp_
 
 
 @in_loop
-async def test_whoever_sends_to_a_slow_client_itself_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow, "BUFFER_BYTES", 200_000)
+async def test_whoever_sends_to_a_slow_client_itself_waits(tmp_path: Path) -> None:
     async with desk(tmp_path) as (network, url):
-        python, payload = await network.register_agent(), b"x" * 100_000
+        python, payload = await network.register_agent(), b"x" * (flow.BUFFER_BYTES // 2)
         async with await Client(url).begin(token=new_token(network), agent=True) as client:
 
             async def send_all() -> None:
-                receipts = [await python.send(int(client.welcome["agent"]), payload) for _ in range(20)]
+                receipts = [await python.send(int(client.welcome["agent"]), payload) for _ in range(6)]
                 await asyncio.gather(*(receipt.handled(PATIENCE_S) for receipt in receipts))
 
             sending = asyncio.create_task(send_all())
@@ -256,7 +181,7 @@ async def test_whoever_sends_to_a_slow_client_itself_waits(tmp_path: Path, monke
             for _ in range(5):
                 came += await client.so_far()
             assert len(came) == 2  # and no more, until it has acknowledged them
-            while came or client.received < 20:
+            while came or client.received < 6:
                 await client.send(op="ack", count=client.received)
                 for op in came:
                     await client.send(op="done", id=op["id"])
@@ -265,43 +190,22 @@ async def test_whoever_sends_to_a_slow_client_itself_waits(tmp_path: Path, monke
 
 
 @in_loop
-async def test_a_client_that_asks_and_never_reads_is_disconnected(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(websocket, "MOST_BYTES", 100_000)
-    monkeypatch.setattr(websocket, "BUFFER_BYTES", 0)
+async def test_a_client_that_asks_and_never_reads_is_disconnected(tmp_path: Path) -> None:
     async with desk(tmp_path) as (network, url), await Client(url).begin(token=new_token(network)) as client:
+        answers = [await client.ask("request", to="shout", text="x" * 1_000_000) for _ in range(9)]
+        assert [answer.get("error") for answer in answers] == [None] * 8 + ["BufferFull"]
         with suppress(ConnectionClosed):
-            for _ in range(1000):
-                await client.ask("request", to="shout", text="x" * 1000)
+            for _ in range(20):
+                await client.ask("keys", **{"x" * 100_000: 1})  # errors wait for it too
         assert client.socket.close_code == websocket.CLOSE_SLOW
-
-
-@in_loop
-async def test_tokens_are_checked_renewed_and_revoked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(websocket, "CHECK_S", 0.05)
-    async with desk(tmp_path) as (network, url):
-        stranger = await Client(url).begin(token="wrong")
-        assert (stranger.welcome["op"], stranger.welcome["error"]) == ("bye", "NotLetIn")
-        tokens = Tokens(network.config.home / network.config.mesh_name)
-        first, second = new_token(network, "first"), new_token(network, "second")
-        nobody = await Client(url).begin()
-        assert "this needs a token" in nobody.welcome["text"]
-        async with await Client(url).begin(token=f"{first}\r\n") as client:  # as a file has it
-            renewed = await client.ask("token", token=second)
-            assert 3500 < renewed["expires_in_s"] <= 3600
-            tokens.revoke("first", now_ms())
-            assert (await client.ask("request", to="shout", text="a"))["text"] == "A"
-            tokens.revoke("second", now_ms())
-            bye = await client.next()
-            assert (bye["op"], bye["error"]) == ("bye", "NotLetIn")
 
 
 @in_loop
 async def test_a_token_allows_what_it_was_made_for(tmp_path: Path) -> None:
     async with desk(tmp_path) as (network, url):
         await network.state.put("rooms/hall", b"warm")
-        await network.state.put("secret", b"1234")
+        for key in ("attic", "secret"):
+            await network.state.put(key, b"1234")
         token = new_token(network, may=["ask shout", "subscribe to news", "read rooms/>"])
         async with await Client(url).begin(token=token) as client:
             assert (await client.ask("request", to="shout", text="a"))["text"] == "A"
@@ -316,18 +220,25 @@ async def test_a_token_allows_what_it_was_made_for(tmp_path: Path) -> None:
                 ("get", {"key": "secret"}),
                 ("put", {"key": "rooms/hall"}),
                 ("delete", {"key": "rooms/hall"}),
+                ("add", {"key": "rooms/hall"}),
+                ("stream", {"to": "whisper"}),
+                ("get", {"key": "secret", "consistency": "strong"}),
+                ("watch", {"prefix": "secret", "consistency": "strong"}),
             ):
                 refused = await client.ask(name, **fields)
                 assert (refused["op"], refused["error"]) == ("error", "Refused"), name
             weaker = await client.ask("token", token=new_token(network, may=["ask shout"]))
             assert "subscribe to news" in weaker["text"]  # the client is in that group
+            assert (await client.ask("get", key="rooms/hall"))["text"] == "warm"  # with the token that it had
+            await client.ask("leave", group="news")
+            assert (await client.ask("token", token=new_token(network, may=["ask shout"])))["op"] == "done"
+            assert (await client.ask("get", key="rooms/hall"))["error"] == "Refused"
         offering = await Client(url).begin(token=token, capabilities=["page"])
         assert offering.welcome["error"] == "Refused"
 
 
 @in_loop
-async def test_mistakes_are_explained_and_do_no_harm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "MAX_OPEN", 3)
+async def test_mistakes_are_explained_and_do_no_harm(tmp_path: Path) -> None:
     async with desk(tmp_path) as (network, url), await Client(url).begin(token=new_token(network)) as client:
         for name, fields, text in (
             ("reqest", {"to": "shout"}, "Invalid value 'reqest'"),
@@ -342,7 +253,7 @@ async def test_mistakes_are_explained_and_do_no_harm(tmp_path: Path, monkeypatch
             wrong = await client.ask(name, **fields)
             assert wrong["op"] == "error"
             assert text in wrong["text"]
-        for number in (1001, 1002, 1003, 1003):
+        for number in (*range(1001, 1001 + session.MAX_OPEN), 1003):
             await client.send(op="presence", id=number)
         while (op := await client.next())["op"] != "error":
             pass
@@ -366,41 +277,6 @@ async def test_mistakes_are_explained_and_do_no_harm(tmp_path: Path, monkeypatch
 
 
 @in_loop
-async def test_an_agent_leaves_with_its_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(websocket, "AWAY_S", 0.05)
-    async with desk(tmp_path) as (network, url):
-        token = new_token(network)
-        client = await Client(url).begin(token=token, capabilities=["page"])
-        assert len(network.registry.agents("page")) == 1
-        client.socket.transport.abort()
-        await until(lambda: not network.registry.agents("page"), "an absent client is not chosen")
-        async with await client.begin(token=token, session=client.welcome["session"], received=client.received):
-            await until(lambda: network.registry.agents("page"), "it is chosen again")
-        number = int(client.welcome["agent"])
-        await until(lambda: network.registry.agent(number) is None, "its agent is gone")
-
-
-@in_loop
-@pytest.mark.parametrize(("limit", "most"), [("MAX_SESSIONS", 1), ("MAX_AWAY_BYTES", 1000)])
-async def test_whoever_is_away_longest_makes_room(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
-) -> None:
-    monkeypatch.setattr(websocket, limit, most)
-    monkeypatch.setattr(websocket, "CHECK_S", 0.05)
-    async with desk(tmp_path) as (network, url):
-        token = new_token(network)
-        client = await Client(url).begin(token=token, agent=True)
-        number = int(client.welcome["agent"])
-        assert (await Client(url).begin(token=token)).welcome["op"] == ("bye" if limit == "MAX_SESSIONS" else "welcome")
-        client.socket.transport.abort()
-        asked = asyncio.ensure_future((await network.register_agent()).send(number, b"x" * 2000))
-        while network.registry.agent(number) is not None:
-            async with await Client(url).begin(token=token):
-                pass
-        await asked
-
-
-@in_loop
 async def test_a_client_cannot_pretend_to_have_the_token_of_another(tmp_path: Path) -> None:
     async with desk(tmp_path) as (network, url):
         token = new_token(network, "eve")
@@ -410,17 +286,14 @@ async def test_a_client_cannot_pretend_to_have_the_token_of_another(tmp_path: Pa
 
 
 @in_loop
-async def test_what_waits_for_a_client_fails_when_it_leaves(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(flow, "BUFFER_BYTES", 1000)
+async def test_what_waits_for_a_client_fails_when_it_leaves(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with desk(tmp_path) as (network, url):
         python = await network.register_agent()
         client = await Client(url).begin(token=new_token(network), agent=True)
         to = int(client.welcome["agent"])
-        asked = [asyncio.ensure_future(python.request(to, b"x" * 2000)) for _ in range(3)]
-        while len(await client.so_far()) < 1:  # the others wait until that one is acknowledged
-            pass
+        asked = [asyncio.ensure_future(python.request(to, b"x" * (flow.BUFFER_BYTES // 2))) for _ in range(3)]
+        while client.received < 2:  # the third waits until these are acknowledged
+            await client.next()
         await client.socket.close()
         ends = await asyncio.gather(*asked, return_exceptions=True)
         assert all(isinstance(end, zmesh.NetworkError) for end in ends)
@@ -430,9 +303,7 @@ async def test_what_waits_for_a_client_fails_when_it_leaves(
 
 
 @in_loop
-async def test_who_has_shown_no_token_takes_little_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(websocket, "HELLO_S", 2 * PATIENCE_S)
-
+async def test_who_has_shown_no_token_takes_little_memory(tmp_path: Path) -> None:
     async def parts() -> AsyncIterator[str]:
         for _ in range(200):
             yield " " * 1000
@@ -442,26 +313,8 @@ async def test_who_has_shown_no_token_takes_little_memory(tmp_path: Path, monkey
         async with connect(f"{url.replace('http', 'ws')}/v1/socket") as stranger:
             sending = asyncio.create_task(stranger.send(parts()))
             await asyncio.wait_for(stranger.wait_closed(), PATIENCE_S)
+            assert stranger.close_code != websocket.CLOSE_WRONG, "it was only closed for its silence"
             sending.cancel()
             await asyncio.gather(sending, return_exceptions=True)
         async with await Client(url).begin(token=new_token(network)) as client:
             assert (await client.ask("request", to="shout", text="x" * 1_000_000))["text"] == "X" * 1_000_000
-
-
-@in_loop
-async def test_a_mounted_gateway_outlives_its_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(websocket, "CHECK_S", 0.05)
-    async with Mesh(tmp_path) as mesh:
-        network = await mesh.node("desk")
-        token = new_token(network)
-        async with served(app(network)) as url:
-            client = await Client(url).begin(token=token)
-            await network.leave_network()
-            bye = await client.next()
-            assert (bye["error"], bye["op"]) == ("NotJoined", "bye")
-            with suppress(ConnectionClosed):
-                await client.next()
-            assert client.socket.close_code == websocket.CLOSE_RESTART
-            await network.join_network()
-            async with await client.begin(token=token, session=client.welcome["session"]):
-                assert not client.welcome["resumed"]
