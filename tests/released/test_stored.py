@@ -27,9 +27,14 @@ def unpack(tmp_path, monkeypatch):
 
     def unpacked(name: str, days: int) -> Path:
         with tarfile.open(Path(__file__).parent / name) as archive:
-            # The modes stay, as keys need them. The files belong to whoever runs the test.
-            members = [member.replace(uid=None, gid=None, uname=None, gname=None) for member in archive]
-            archive.extractall(tmp_path, members, filter="tar")
+            members = archive.getmembers()
+            for member in members:  # with the modes, which keys must have, and without the owner
+                path = tmp_path / member.name
+                if member.isdir():
+                    path.mkdir()
+                else:
+                    path.write_bytes(archive.extractfile(member).read())
+                path.chmod(member.mode)
         for addresses in tmp_path.glob("*/nodes/*/addresses"):
             assert Keystore(tmp_path, MESH).remembered() == ("tcp://127.0.0.1:30975",)
             addresses.unlink()  # it would be dialled, and anybody may have that port
