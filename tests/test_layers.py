@@ -26,6 +26,7 @@ pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "zmesh"
+ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
 
 PURE = frozenset(
     {"__future__", "abc", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"}
@@ -126,6 +127,26 @@ def test_each_contract_fails_when_it_is_broken(tmp_path: Path) -> None:
     assert done.returncode != 0
     broken = set(re.findall(r"^(.+) BROKEN(?: \(.*\))?$", done.stdout, re.MULTILINE))
     assert broken == set(BROKEN_ON_PURPOSE) == set(_contracts()), done.stdout + done.stderr
+
+
+def test_the_architecture_page_has_the_layers_and_rules_that_are_checked() -> None:
+    section = ARCHITECTURE.partition("## The layers")[2].partition("\n## ")[0]
+    assert re.findall(r"^- (.+)", section, re.MULTILINE) == list(_contracts())
+    drawn = [layer.strip() for layer in section.split("```")[1].split(">")]
+    assert drawn == _contracts()["a layer imports only lower layers"]["layers"].strip().splitlines()
+
+
+def test_the_architecture_page_names_each_folder_and_only_files_that_exist() -> None:
+    tree = ARCHITECTURE.partition("## The tree")[2].split("```")[1]
+    folders = {f"{path.parent.name}/" for path in PACKAGE.rglob("__init__.py")}
+    assert (folders | {path.name for path in PACKAGE.glob("[a-z]*.py")}) - set(tree.split()) == {"version.py"}
+    missing = []
+    for part in re.split(r"\n(?= {0,2}\S)", tree.strip()):  # a folder of zmesh, or of the top, with its lines
+        first = part.split()[0]
+        folder = next((each for each in (PACKAGE / first, ROOT / first) if each.is_dir()), None)
+        paths = [path for each in ([folder] if folder else [PACKAGE, ROOT / "tools"]) for path in each.rglob("*.py")]
+        missing += set(re.findall(r"(?<![\w/])\w+\.py", part)) - {path.name for path in paths}
+    assert missing == []
 
 
 @pytest.mark.parametrize("layer", OUTSIDE)
