@@ -87,7 +87,8 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
         "Who may do what": "read_policy Policy Party Grant Act ask_policy parse_sentence is_named PolicySentence "
         "PolicyAnswer PolicyError PolicyProblem PolicyStatus NodePolicy Refusal PolicyOrder Actor",
         "The audit log": "AuditFiles AuditEntry AuditEvent AuditVerdict AuditProblem acting_user note_at_once "
-        "LogEnd LineBox",
+        "AuditQuery AuditFindings LogEnd LineBox",
+        "Callers of the gateway": "Tokens Token",
         "Names of the first release": "BroadcastSeal Claim Enrolled NodeNotary",
     },
 }
