@@ -99,8 +99,8 @@ class MeshPolicy:
         own = self._runtime.node_id
         records = [record for record in self._registry._records_here() if not record.client]
         asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
-        nodes = [self._own()] if own in [record.node_id for record in records] else []
-        nodes += await asyncio.gather(*map(self._ask, asked))
+        nodes = await asyncio.gather(*map(self._ask, asked))
+        nodes += [self._own()] if own in [record.node_id for record in records] else []  # as it is after the wait
         nodes += [NodePolicy(record.node_id, enforces=False) for record in records if not record.has_policies]
         nodes.sort(key=lambda node: node.node_id)
         order = self._order
