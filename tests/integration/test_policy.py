@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from itertools import count
 from pathlib import Path
 
 import aiohttp
@@ -12,18 +10,23 @@ import pytest
 
 import zmesh
 from tests.gateway.gateways import new_token, shown
-from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, node_of, until
-from zmesh import Capability, Refused, Registry
+from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, link_of, node_of, until
+from zmesh import Capability, Refused
+from zmesh.coordinator.mesh_policy import MAX_INHERITED
 from zmesh.core.crdt import shard_of
 from zmesh.core.raft.messages import VoteRequest
 from zmesh.errors import MessageRefused
 from zmesh.gateway.assistant import AllRights, Assistant
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.security import Keystore, PolicyError
+from zmesh.security.access import Refusal
+from zmesh.security.policy.order import PolicyOrder
 from zmesh.state.channel import Service
 from zmesh.state.levels import notes_of
+from zmesh.testing import inspect_node
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.node import run_line
+from zmesh.wire.data import RefusalsLeft
 from zmesh.wire.strong import encode_raft
 
 HOME = b"""
@@ -211,6 +214,114 @@ async def test_of_durable_messages_that_were_sent_together_each_is_judged_by_its
                 with pytest.raises(MessageRefused, match="does not let phone send to agent 3"):
                     await receipt.handled(PATIENCE_S)
         assert heard == [b"0", b"3", b"5"]
+
+
+@in_loop
+async def test_a_member_that_a_new_policy_forbids_gets_no_more_durable_copies(home):
+    async with Mesh(home) as mesh:
+        hub, phone = await hub_and_phone(mesh)
+        heard = []
+        for node, agent_id in ((hub, 2), (phone, 7)):
+            await (await node.register_agent(agent_id, handler=heard.append)).join_group("news.secret")
+        publisher = await hub.register_agent(1)
+        await hub.registry.wait_for_agent(7)
+        await (await publisher.publish("news.secret", b"before", durable=True)).handled(PATIENCE_S)
+        await apply(hub, HOME)
+        node_of(phone).access.install(None)  # a machine that somebody has tampered with
+        await (await publisher.publish("news.secret", b"after", durable=True)).handled(PATIENCE_S)
+    assert sorted((each.to_agent, each.payload) for each in heard) == [(2, b"after"), (2, b"before"), (7, b"before")]
+
+
+@pytest.mark.parametrize("durable", [False, True])
+@in_loop
+async def test_a_member_of_a_queue_that_a_new_policy_forbids_gets_no_more_work(home, durable):
+    async with Mesh(home) as mesh:
+        hub, phone = await hub_and_phone(mesh)
+        heard = {"hub": [], "phone": []}
+        for node, agent_id in ((phone, 7), (hub, 2)):
+            member = await node.register_agent(agent_id, handler=heard[node.node_id].append)
+            if node is hub:
+                await until(lambda: hub.registry.queues_of("news.secret"), "the hub knows of the queue")
+                await member.publish("news.secret", b"before", durable=durable)
+                await until(lambda: heard["phone"], "the phone has work")
+            await member.join_group("news.secret", queue="crew")
+        await apply(hub, HOME.replace(b'["sensors.>"]', b'[">"]'))
+        node_of(phone).access.install(None)  # a machine that somebody has tampered with
+        publisher = await hub.register_agent(1)
+        await asyncio.gather(*(publisher.publish("news.secret", b"after", durable=durable) for _ in range(6)))
+        await until(lambda: len(heard["hub"]) + len(heard["phone"]) == 7, "all work is done")
+    assert [each.payload for each in heard["phone"]] == [b"before"]
+
+
+@in_loop
+async def test_a_durable_message_to_a_group_waits_until_its_agent_is_in_that_group(home):
+    """Otherwise the right to publish to one group would be the right to send to any agent."""
+    async with Mesh(home) as mesh:
+        hub, phone = await hub_and_phone(mesh)
+        await apply(hub, HOME)
+        member, heard = await hub.register_agent(3), []
+        await member.join_group("sensors.temp")
+        await phone.registry.wait_for_agent(3)
+        receipt = await (await phone.register_agent(7)).publish("sensors.temp", b"21", durable=True)
+        await receipt.delivered(PATIENCE_S)
+        await member.close()
+        outsider = await hub.register_agent(3, handler=lambda message: heard.append(message.payload))
+        await (await (await hub.register_agent(4)).send(3, b"later", durable=True)).handled(PATIENCE_S)
+        assert heard == [b"later"]
+        await outsider.join_group("sensors.temp")
+        await receipt.handled(PATIENCE_S)
+
+
+@pytest.mark.parametrize("rule", [b"", b'must-publish-sealed = ["sensors.>"]\n'])
+@in_loop
+async def test_what_a_node_publishes_durably_against_its_own_policy_is_refused(home, rule):
+    async with Mesh(home) as mesh:
+        hub, phone = await hub_and_phone(mesh)
+        group, heard = "sensors.hall" if rule else "sensors.hall.door", []
+        await (await hub.register_agent(1, handler=heard.append)).join_group(group)
+        publisher = await phone.register_agent(7)
+        await asyncio.gather(phone.registry.wait_for_agent(1), hub.registry.wait_for_agent(7))
+        await apply(hub, rule + HOME)
+        node_of(phone).access.install(None)  # a machine that somebody has tampered with
+        with pytest.raises(MessageRefused):
+            await (await publisher.publish(group, b"forbidden", durable=True)).handled(PATIENCE_S)
+        assert heard == []
+
+
+@in_loop
+async def test_a_policy_that_this_version_cannot_read_leaves_the_previous_one_in_force(home):
+    async with Mesh(home) as mesh:
+        hub = await mesh.node("hub")
+        number = (await hub.apply_policy(HUB)).number
+        node_of(hub).policy.take(PolicyOrder("", number + 1, b"[hub]\nmay.fly = true", False, "hub", 0))
+        assert (await hub.policy_status()).number == number
+        assert len(inspect_node(hub).incidents_of("policy_not_understood")) == 1
+        with pytest.raises(Refused):
+            await hub.state.get("door")
+
+
+@in_loop
+async def test_refusals_are_shown_to_administrators_and_to_the_machine_that_has_signed(home):
+    async with Mesh(home) as mesh:
+        hub, phone = await hub_and_phone(mesh)
+        visitor = await mesh.node("visitor")
+        await apply(hub, b'[operators]\nnodes = ["phone"]\nmay.administer = true')
+        for node in (hub, visitor):
+            with pytest.raises(Refused):
+                await (await node.register_agent()).publish("news", b"")
+        seen = [{each.node for each in (await node.policy_status()).refusals} for node in (hub, phone, visitor)]
+    assert seen == [{"hub", "visitor"}, {"hub", "visitor"}, {"visitor"}]
+
+
+@in_loop
+async def test_refusals_are_inherited_only_under_the_policy_that_has_caused_them(home):
+    async with Mesh(home) as mesh:
+        hub, phone = await hub_and_phone(mesh)
+        number = (await hub.apply_policy(HUB, timeout_s=PATIENCE_S)).number
+        link_of(phone, "hub").append_note(RefusalsLeft(number - 1, [("read diary", 1)]))
+        link_of(phone, "hub").append_note(RefusalsLeft(number, [("read wallet", 2 * MAX_INHERITED)]))
+        await phone.activity("hub", PATIENCE_S)  # whose question comes after them
+        assert (await hub.policy_status()).refusals == [Refusal("phone", "read wallet", MAX_INHERITED)]
 
 
 @in_loop
@@ -480,45 +591,6 @@ async def test_the_strong_store_moves_to_machines_that_may_keep_it(home: Path) -
         assert await shelf.state.strong("doors.front").get() == b"locked"
         with pytest.raises(Refused):
             await phone.state.strong("doors.front").get()
-
-
-@pytest.mark.parametrize("record", ["in time", "late", "never"])
-@in_loop
-async def test_a_stream_ends_when_it_is_not_allowed_any_more(
-    home: Path, record: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """``record`` says when the hub hears of the agent that has asked."""
-    agents_of = Registry.agents_of
-
-    def without_those_of_phone(registry: Registry, node_id: str) -> object:
-        return {} if node_id == "phone" else agents_of(registry, node_id)
-
-    monkeypatch.setattr("zmesh.messaging.mailbox.UNKNOWN_S", 0.3 if record == "never" else 2 * PATIENCE_S)
-    async with Mesh(home) as mesh:
-        hub, phone = await hub_and_phone(mesh)
-
-        async def numbers(_message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
-            for number in count():
-                yield b"%d" % number
-                await asyncio.sleep(0.01)
-
-        await hub.register_agent(1, ["lights"], numbers)
-        await hub.register_agent(2, ["doors"], numbers)
-        agent = await phone.register_agent(7)
-        await phone.registry.wait_for_agent(2)
-        lights, doors = agent.stream(1, b""), agent.stream(2, b"", timeout_s=PATIENCE_S)
-        assert (await anext(lights), await anext(doors)) == (b"0", b"0")
-        with monkeypatch.context() as patch:
-            if record != "in time":
-                patch.setattr(Registry, "agents_of", without_those_of_phone)
-            await apply(hub, HOME)
-            if record == "late":
-                patch.undo()
-            with pytest.raises(Refused, match="does not let phone send to agent 2"):
-                async for _ in doors:
-                    pass
-        assert int(await anext(lights)) > 0
-        await lights.aclose()
 
 
 NO_STATE = b"""

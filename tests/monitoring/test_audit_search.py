@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.meshes import in_loop, node_of
+from tests.integration.meshes import Mesh, in_loop, node_of
 from tests.integration.test_revoked import machines
 from zmesh.monitoring.audit_search import MAX_FOUND, MORE
 from zmesh.security import AuditEntry, AuditEvent, AuditFiles, AuditFindings, AuditQuery
@@ -65,3 +65,23 @@ async def test_a_machine_that_does_not_answer_is_named(tmp_path: Path) -> None:
         node_of(mesh["lamp"]).plane.dispatcher.register_note(AskAudit, lambda outbox, note: None)
         _, lamp = await mesh["desk"].search_audit_logs(AuditQuery(), timeout_s=0.1)
         assert (lamp.entries, lamp.trouble) == ((), "it did not answer within 0.1 s")
+
+
+@in_loop
+async def test_another_machine_searches_by_all_terms_of_the_query(tmp_path):
+    async with machines(tmp_path, "desk", "lamp") as mesh:
+        write(tmp_path, "lamp", *map(str, range(MAX_FOUND + 1)))
+        search = mesh["desk"].search_audit_logs
+        assert told(await search(AuditQuery(("thief",), since_ms=1, until_ms=2)))["lamp"] == ["1", "2"]
+        assert told(await search(AuditQuery(("thief",), refused=True)))["lamp"] == []
+        for since_ms, trouble in ((0, MORE), (1, "")):
+            _, lamp = await search(AuditQuery(("thief",), since_ms))
+            assert (len(lamp.entries), lamp.trouble) == (MAX_FOUND, trouble)
+
+
+@in_loop
+async def test_nodes_that_share_a_log_report_each_entry_once(tmp_path):
+    async with Mesh(tmp_path / "desk") as mesh:
+        a, _ = await mesh.pair()
+        write(tmp_path, "desk", "at the desk")
+        assert told(await a.search_audit_logs(AuditQuery(("thief",)))) == {"a": ["at the desk"], "b": []}

@@ -1,8 +1,12 @@
-"""What a node remembers of the audit logs that it has signed for others."""
+"""Nodes sign the audit logs of others, and remember what they have signed."""
 
 from __future__ import annotations
 
-from zmesh.monitoring.witness import ANSWER_BYTES, MAX_SIGNED, SignedLogs
+from msgspec.structs import replace
+
+from tests.integration.meshes import PATIENCE_S, in_loop, node_of, until
+from tests.integration.test_revoked import incidents, machines, sees
+from zmesh.monitoring.witness import ANSWER_BYTES, MAX_SIGNED, WITNESSES, SignedLogs
 from zmesh.security.audit import LogEnd
 from zmesh.security.audit_check import Checkpoint
 
@@ -56,3 +60,37 @@ def test_an_answer_fits_into_one_record() -> None:
         signed_to(logs, *range(1, 7), log=log, size=2000)
     assert sum(map(len, logs.proofs("desk", "key"))) <= ANSWER_BYTES
     assert kept(logs)[-1] == "third 6"
+
+
+END = LogEnd("ab" * 16, 20, "cd" * 32)
+
+
+def witness_of(network):
+    return node_of(network).auditor.witness
+
+
+@in_loop
+async def test_a_few_nodes_sign_a_log_and_not_again_at_once(tmp_path):
+    async with machines(tmp_path, "desk", "lamp", "oven", "radio") as mesh:
+        witness = witness_of(mesh["desk"])
+        assert await witness.have_countersigned(END) == WITNESSES
+        assert await witness.have_countersigned(replace(END, number=21)) == 0
+        signed, asked = await witness.remembered("desk")
+        assert ([each.number for each in signed], sorted(asked)) == ([20] * WITNESSES, ["lamp", "oven", "radio"])
+        assert (await witness.remembered("lamp"))[0] == []
+
+
+@in_loop
+async def test_a_witness_refuses_an_earlier_end_even_after_a_restart_and_both_nodes_say_so(tmp_path):
+    async with machines(tmp_path, "desk", "lamp") as mesh:
+        desk = mesh["desk"]
+        assert await witness_of(desk).have_countersigned(END) == 1
+        await mesh.stop("lamp")
+        await until(lambda: not sees(desk, "lamp"), "it has left")
+        lamp = await mesh.start("lamp")
+        for node in (desk, lamp):
+            await node.registry.wait_for_nodes(2, PATIENCE_S)
+        for _ in range(2):
+            assert await witness_of(desk).have_countersigned(replace(END, number=19)) == 0
+        assert len(incidents(lamp, "audit_rewound")) == 1
+        assert "lamp has countersigned entry 20" in incidents(desk, "audit_changed")[0]

@@ -9,11 +9,13 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from itertools import count
 
 import pytest
 
 from tests.integration.meshes import node_of
-from zmesh import AgentMessage, AgentNetwork, Capability, MessageType, NetworkError, NodeStatus, Refused
+from zmesh import AgentMessage, AgentNetwork, Capability, MessageType, NetworkError, NodeStatus, Refused, Registry
+from zmesh.messaging.mailbox import UNKNOWN_S
 from zmesh.security import AuditQuery
 from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.testing import Draw, Place, Simulation, direct
@@ -200,3 +202,82 @@ def test_reports_on_the_whole_mesh_name_a_node_that_is_only_suspected() -> None:
     finally:
         simulation.close()
     assert named == [["ada", "hub"]] * 2
+
+
+HOME = b'[hub]\nnodes = ["hub"]\nmay.offer = ["lights", "doors"]\n[phone]\nnodes = ["phone"]\nmay.ask = ["lights"]'
+
+
+def run_hub_and_phone(hub, phone):
+    """Run ``hub(simulation, network)`` and ``phone(simulation, network)``, once their nodes know each other."""
+    simulation, ended = Simulation(0), []
+
+    async def main(place):
+        async with place.network as network:
+            await network.registry.wait_for_nodes(2)
+            await (hub if place.name == "hub" else phone)(simulation, network)
+            ended.append(place.name)
+            await asyncio.Event().wait()
+
+    async def scenario():
+        for name in ("hub", "phone"):
+            simulation.start(name, main)
+        await simulation.until(lambda: len(ended) == 2, 60.0, "the end of both")
+
+    try:
+        direct(simulation.world, scenario())
+    finally:
+        simulation.close()
+
+
+@pytest.mark.parametrize("unknown_s", [0.0, UNKNOWN_S / 2, 2 * UNKNOWN_S])
+def test_a_stream_ends_when_it_is_not_allowed_any_more(unknown_s, monkeypatch):
+    """For ``unknown_s`` after the new policy, the hub does not know the agent that has asked."""
+    is_streaming = []
+
+    async def numbers(_):
+        for number in count():
+            yield b"%d" % number
+            await asyncio.sleep(0.1)
+
+    async def hub(simulation, network):
+        await network.register_agent(1, ["lights"], numbers)
+        await network.register_agent(2, ["doors"], numbers)
+        await simulation.until(lambda: is_streaming, 10.0)
+        agents_of = Registry.agents_of
+        with monkeypatch.context() as patch:
+            if unknown_s:
+                patch.setattr(
+                    Registry, "agents_of", lambda self, node: {} if node == "phone" else agents_of(self, node)
+                )
+            await network.apply_policy(HOME)
+            await asyncio.sleep(unknown_s)
+
+    async def phone(_, network):
+        agent, clock = await network.register_agent(7), asyncio.get_running_loop().time
+        await network.registry.wait_for_agent(2)
+        lights, doors = agent.stream(1, b""), agent.stream(2, b"")
+        assert (await anext(lights), await anext(doors)) == (b"0", b"0")
+        is_streaming.append(began := clock())
+        with pytest.raises(Refused, match="does not let phone send to agent 2"):
+            async for _ in doors:
+                pass
+        assert clock() - began == pytest.approx(min(unknown_s, UNKNOWN_S), abs=1.0)
+        for _ in range(100):  # more than had come by then
+            await anext(lights)
+
+    run_hub_and_phone(hub, phone)
+
+
+def test_applying_a_policy_waits_for_a_silent_node_and_then_names_it():
+    async def hub(simulation, network):
+        clock = asyncio.get_running_loop().time
+        with simulation.paused("phone"):
+            began = clock()
+            assert (await network.apply_policy(HOME, timeout_s=1.0)).missing == ["phone"]
+            assert 1.0 <= clock() - began < 5.0
+        assert (await network.apply_policy(HOME)).missing == []
+
+    async def phone(*_):
+        pass
+
+    run_hub_and_phone(hub, phone)
