@@ -29,7 +29,7 @@ may.publish-to = ["news"]
 """
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def _often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auditor, "REVIEW_S", 0.05)
     monkeypatch.setattr(auditor, "FIRST_CHECKPOINT_S", 0.1)
@@ -62,6 +62,7 @@ async def test_members_and_maintenance_are_written_with_their_keys(home: Path) -
     assert [entry.who for entry in entries(home, AuditEvent.NODE_STOPPED)] == ["b", "a"]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_node_that_falls_silent_and_comes_back(home: Path, tmp_path: Path) -> None:
     async with Mesh(home) as mesh:
@@ -76,6 +77,7 @@ async def test_a_node_that_falls_silent_and_comes_back(home: Path, tmp_path: Pat
     assert {entry.who for entry in entries(home, AuditEvent.MEMBER_RETURNED) if entry.node == "a"} == {"b"}
 
 
+@pytest.mark.usefixtures("_often")
 @in_loop
 async def test_a_thousand_refused_messages_are_an_entry_or_two(home: Path) -> None:
     async with Mesh(home) as mesh:
@@ -97,10 +99,7 @@ async def test_a_thousand_refused_messages_are_an_entry_or_two(home: Path) -> No
 
 
 @in_loop
-async def test_what_was_refused_just_before_a_node_stops_is_written_too(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(auditor, "REVIEW_S", 1000.0)
+async def test_what_was_refused_just_before_a_node_stops_is_written_too(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         await a.register_agent(1, ["map"], lambda message: b"")
@@ -113,6 +112,7 @@ async def test_what_was_refused_just_before_a_node_stops_is_written_too(
         assert [entry.count for entry in entries(home, AuditEvent.REQUEST_REFUSED)] == [1]
 
 
+@pytest.mark.usefixtures("_often")
 @in_loop
 async def test_who_was_let_in_and_taken_out(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp", "thief") as mesh:
@@ -166,6 +166,7 @@ async def test_who_is_refused_at_the_port_for_tls_is_written_down(home: Path) ->
 # -- countersignatures -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("_often")
 @in_loop
 async def test_other_machines_countersign_and_notice_a_cut_off_end(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp") as mesh:

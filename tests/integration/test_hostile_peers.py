@@ -239,6 +239,7 @@ async def test_an_acknowledgement_of_what_was_never_sent_is_counted_and_cut(home
             assert told(a, "evil") == ["impossible_ack"]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_member_that_restarts_gets_its_answer_in_a_session_of_its_own(home: Path) -> None:
     """Played by hand, since which of its frames and of its peers' comes first is a matter of chance otherwise."""

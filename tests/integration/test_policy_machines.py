@@ -77,6 +77,7 @@ async def test_a_newer_policy_is_not_replaced_by_an_older_one(tmp_path: Path) ->
         assert (await desk.apply_policy(EVERYBODY)).number > newer.number
 
 
+@pytest.mark.slow
 @in_loop
 async def test_nodes_of_earlier_versions_stay_and_are_named(tmp_path: Path, earlier_version: Path) -> None:
     async with machines(tmp_path, "desk", "lamp") as mesh:

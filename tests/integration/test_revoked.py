@@ -227,6 +227,7 @@ async def test_who_was_revoked_by_mistake_is_back_once_that_is_undone(tmp_path: 
         await until(lambda: sees(mesh["lamp"], "laptop") and sees(mesh["laptop"], "lamp"), "it is back")
 
 
+@pytest.mark.slow
 @in_loop
 async def test_while_the_founding_machine_is_away_another_one_lets_in_and_out(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "vault", "laptop") as mesh:
@@ -314,6 +315,7 @@ async def test_nothing_is_sealed_for_a_revoked_member_of_a_group_and_the_others_
             await desk.state.put("code", b"1234", readers=["desk", "thief"])
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_node_of_an_earlier_version_stays_and_goes_on_with_the_revoked_one(
     tmp_path: Path, earlier_version: Path
@@ -336,6 +338,7 @@ async def test_a_node_of_an_earlier_version_stays_and_goes_on_with_the_revoked_o
                 await until(lambda: sees(desk, "old"), "it is heard")  # a second without the processor makes it suspect
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_mesh_of_an_earlier_version_takes_todays_node_in(tmp_path: Path, earlier_version: Path) -> None:
     with node_of(earlier_version, tmp_path / "old", "--name", "old") as founder:

@@ -177,6 +177,7 @@ async def test_a_backup_of_a_replica_shows_nothing_of_a_sealed_value(home: Path,
 OPEN = b"what everybody may read"
 
 
+@pytest.mark.slow
 @in_loop
 async def test_the_memory_of_a_relay_shows_nothing_of_what_is_sealed(home: Path) -> None:
     """It hears the group, and keeps a copy of the values: of those that are not sealed the text is found there."""

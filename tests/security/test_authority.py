@@ -246,6 +246,7 @@ def test_of_many_processes_redeeming_one_invitation_one_succeeds(founder: Keysto
     assert sum("used already" in text for text in printed) == 3
 
 
+@pytest.mark.slow
 def test_inviting_and_redeeming_in_different_processes_loses_nothing(founder: Keystore, tmp_path: Path) -> None:
     home = str(tmp_path / "founder")
     processes = [

@@ -18,6 +18,7 @@ from zmesh import AgentMessage, AgentNetwork, Capability, MessageType, NetworkEr
 from zmesh.messaging.mailbox import UNKNOWN_S
 from zmesh.security import AuditQuery
 from zmesh.security.policy.rules import EVERYONE, Act
+from zmesh.state.weak_guard import HAND_OVER_S
 from zmesh.testing import Draw, Place, Simulation, direct
 
 NAMES = ("hub", "ada", "bob", "rogue")
@@ -105,7 +106,8 @@ async def live(place: Place, judge: Judge, refused: Counter[str]) -> None:
             refused["on arrival"] = max(refused["on arrival"], network.statistics().lost_refused)
 
 
-@pytest.mark.parametrize("seed", [0, 1, 253])  # 253: it changes while a stored message is read from the disk
+# With the seed 253, the policy changes while a stored message is read from the disk.
+@pytest.mark.parametrize("seed", [253, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (0, 1))])
 def test_no_handler_runs_that_the_policy_forbids(seed: int) -> None:
     judge, refused = Judge(), Counter[str]()
     simulation = Simulation(seed)
@@ -150,7 +152,7 @@ async def hurry(place: Place, policy: bytes, refused: Counter[str]) -> None:
             refused["handled"] += network.statistics().messages_delivered
 
 
-@pytest.mark.parametrize("policy", [b"", b'[everyone]\nmay.do = "everything"'])
+@pytest.mark.parametrize("policy", [pytest.param(b"", marks=pytest.mark.slow), b'[everyone]\nmay.do = "everything"'])
 def test_nothing_is_refused_that_is_allowed_however_new_the_agent(policy: bytes) -> None:
     refused, simulation = Counter[str](), Simulation(0)
 
@@ -279,5 +281,29 @@ def test_applying_a_policy_waits_for_a_silent_node_and_then_names_it():
 
     async def phone(*_):
         pass
+
+    run_hub_and_phone(hub, phone)
+
+
+def test_what_a_node_writes_against_its_own_policy_is_taken_back():
+    policy = b'[hub]\nnodes = ["hub"]\nmay.do = "everything"\n[phone]\nnodes = ["phone"]\nmay.write = ["rooms.>"]'
+
+    async def hub(_, network):
+        await network.state.register("doors.front").set("locked")
+        await network.apply_policy(policy)
+        async for value in network.state.register("rooms.light").watch():
+            if value == "on":
+                break
+        assert await network.state.register("doors.front").value() == "locked"
+        assert await network.state.counter("doors.opened").value() == 0
+
+    async def phone(_, network):
+        front = network.state.register("doors.front")
+        await front.value()
+        await asyncio.sleep(HAND_OVER_S + 5.0)
+        node_of(network).access.install(None)  # a machine that somebody has tampered with
+        await front.set("open")
+        await network.state.counter("doors.opened").add(5)
+        await network.state.register("rooms.light").set("on")
 
     run_hub_and_phone(hub, phone)

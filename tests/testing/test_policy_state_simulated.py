@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+import pytest
+
 from tests.integration.meshes import node_of
 from zmesh import AgentNetwork, NetworkError
 from zmesh.state.weak_guard import HAND_OVER_S
@@ -74,6 +76,7 @@ async def _act(network: AgentNetwork, name: str, key: str, writer: Writer) -> No
         writer.seen[name]["rogue.here"] = str(await network.state.register("rogue.here").value())
 
 
+@pytest.mark.slow
 def test_nobody_changes_what_he_may_not_write() -> None:
     writer, simulation = Writer(), Simulation(0)
 
