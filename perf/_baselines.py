@@ -1,7 +1,7 @@
 """Raw pyzmq, as well written as one of its users could: what zmesh is compared with.
 
 One message is one ``send`` call, as it is one ``await agent.send`` in zmesh. Queue lengths and copying are those that
-measured fastest; docs/figures.md has the comparison.
+measured fastest; docs/figures.md has the comparison. The ways are ``ipc://``, and ``tcp://`` with or without CURVE.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 import zmq
-from _harness import STALL_S, Channel, Job, Role, Stopwatch, done_or_stalled, latency_values, run_on_loop
+from _harness import CURVE, STALL_S, UNIX, Channel, Job, Role, Stopwatch, done_or_stalled, latency_values, run_on_loop
 
 RawSocket = zmq.Socket[bytes]
 
@@ -50,18 +50,18 @@ def opened(kind: int) -> Iterator[RawSocket]:
 
 
 def bind(socket: RawSocket, job: Job, channel: Channel) -> None:
-    """Listen on loopback and say where, with a fresh CURVE key if the job asks for one."""
+    """Listen on the job's way and say where, with a fresh CURVE key if it asks for one."""
     public, secret = zmq.curve_keypair()
-    if job.curve:
+    if job.way == CURVE:
         socket.curve_server = True
         socket.curve_secretkey = secret
-    port = socket.bind_to_random_port("tcp://127.0.0.1")
-    channel.tell(address=f"tcp://127.0.0.1:{port}", server_key=public.decode())
+    socket.bind(f"ipc://{job.home}/socket" if job.way == UNIX else "tcp://127.0.0.1:*")
+    channel.tell(address=socket.getsockopt_string(zmq.LAST_ENDPOINT), server_key=public.decode())
 
 
 def connect(socket: RawSocket, job: Job) -> None:
     """Connect to the other side, with a CURVE key of its own if the job asks for one."""
-    if job.curve:
+    if job.way == CURVE:
         socket.curve_publickey, socket.curve_secretkey = zmq.curve_keypair()
         socket.curve_serverkey = job.server_key.encode()
     socket.connect(job.address)
@@ -166,6 +166,7 @@ def subscribe(channel: Channel, job: Job) -> None:
         connect(socket, job)
         socket.subscribe(b"")
         _receive_counted(socket, job, channel, routed=False)
+        channel.wait()
 
 
 # -- request and reply -------------------------------------------------------------------------------------------------

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
 from _compare_rivals import library
+from _harness import CURVE, ENCRYPTED, TCP, TLS, UNIX, WAYS
 from _servers import fetched, from_pypi
 
 # -- the cases, the systems, and why zmesh is not first where it is not ------------------------------------------------
@@ -16,6 +18,7 @@ OURS = "zmesh"
 IN_FLIGHT = 1000
 SUBSCRIBERS = 8
 NOBODY = "nobody"
+WAY_NAMES = {UNIX: "Unix socket", TCP: "TCP", TLS: "TLS", CURVE: "CURVE"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,30 +31,18 @@ class System:
     requests: str
     fan_out: str
     acknowledged: str  # who says that a message sent one way has arrived
-    encryption: str
-    ways: tuple[bool, ...] = (False, True)  # plain, encrypted
+    ways: tuple[str, ...]
 
 
 SYSTEMS = {
     "zmesh": System(
         "zmesh",
         "",
-        "`agent.send` to a handler",
+        "`agent.send` to a handler; beside a Unix socket, large payloads go in shared memory",
         "`agent.request`, a task and a deadline for each",
         "`agent.broadcast`",
         "the receiver; else it is sent again",
-        "",
-        ways=(False,),
-    ),
-    "zmesh-tcp": System(
-        "zmesh over ZeroMQ",
-        "",
-        "the same with `--no-tls`, as between machines",
-        "the same",
-        "the same",
-        "the receiver; else it is sent again",
-        "CURVE",
-        ways=(True,),
+        WAYS,
     ),
     "pyzmq": System(
         "pyzmq",
@@ -60,29 +51,19 @@ SYSTEMS = {
         "DEALER/ROUTER; of 1,000 in flight, a task and a deadline for each",
         "PUB/SUB",
         NOBODY,
-        "CURVE",
+        (UNIX, TCP, CURVE),
     ),
     "pyzmq-counted": System(
-        "pyzmq counting answers", "", "", "the same, and nobody waits for any one answer", "", NOBODY, "CURVE"
+        "pyzmq counting answers", "", "", "the same, and nobody waits for any one answer", "", NOBODY, (UNIX, CURVE)
     ),
     "zenoh": System(
         "eclipse-zenoh",
         "eclipse-zenoh",
-        "`Publisher.put` to a callback; plain, from 3 KiB on, in shared memory (its default)",
+        "`Publisher.put` to a callback; beside a Unix socket, payloads from 3 KiB on go in shared memory",
         "`Querier.get`, `Queryable`",
         "`Publisher.put`",
         NOBODY,
-        "TLS",
-    ),
-    "zenoh-tcp": System(
-        "eclipse-zenoh over TCP",
-        "eclipse-zenoh",
-        "the same without shared memory",
-        "",
-        "",
-        NOBODY,
-        "",
-        ways=(False,),
+        (UNIX, TCP, TLS),
     ),
     "nats-py": System(
         "nats-py",
@@ -91,7 +72,7 @@ SYSTEMS = {
         "`request`, `respond`",
         "`publish`",
         NOBODY,
-        "TLS",
+        (TCP, TLS),  # its server has no Unix socket
     ),
     "redis-py": System(
         "redis-py",
@@ -100,7 +81,7 @@ SYSTEMS = {
         "a channel there and one back; of 1,000 in flight, in pipelines of what has come",
         "`publish` in pipelines",
         "the server alone",
-        "TLS",
+        (UNIX, TLS),
     ),
     "pynng": System(
         "pynng",
@@ -109,11 +90,19 @@ SYSTEMS = {
         "Req0/Rep0; of 1,000 in flight, Pair0, answers counted",
         "Pub0/Sub0, which drop the surplus",
         NOBODY,
-        "TLS",
+        (UNIX, TLS),
     ),
-    "grpcio": System("grpcio", "grpcio", "`grpc.aio`, a stream", "unary calls", "a stream to each", NOBODY, "TLS"),
+    "grpcio": System(
+        "grpcio", "grpcio", "`grpc.aio`, a stream", "unary calls", "a stream to each", NOBODY, (UNIX, TLS)
+    ),
     "grpcio-stream": System(
-        "grpcio on one stream", "grpcio", "", "a stream, on which each is answered before the next", "", NOBODY, "TLS"
+        "grpcio on one stream",
+        "grpcio",
+        "",
+        "a stream, on which each is answered before the next",
+        "",
+        NOBODY,
+        (UNIX, TLS),
     ),
 }
 
@@ -128,7 +117,7 @@ class Case:
     metric: str  # that decides who is first
     size: int
     warmup: int
-    limit: str  # of zmesh, where another is quicker; checked by people
+    limit: str  # of zmesh, where another is quicker
 
     @property
     def less_is_better(self) -> bool:
@@ -141,6 +130,10 @@ class Case:
         number = [case.name for case in CASES].index(self.name)
         return {key: counts[number] for key, counts in COUNTS.items() if counts[number]}
 
+    def ways_of(self, key: str) -> list[str]:
+        """Those on which a system takes part. zmesh publishes to other machines over PUB/SUB, never over TLS."""
+        return [way for way in SYSTEMS[key].ways if (key, self.kind, way) != (OURS, "fan-out", TLS)]
+
 
 CASES = (
     Case(
@@ -150,8 +143,7 @@ CASES = (
         "messages_per_second",
         64,
         1000,
-        "What limits zmesh is the sender's thread: `await agent.send` takes some 480 ns, and 210 of them are Python's "
-        "own for any `await` of a coroutine.",
+        "What limits zmesh is the sender's thread: an `await` and a receipt for each message.",
     ),
     Case(
         "one-way/1024",
@@ -160,8 +152,7 @@ CASES = (
         "messages_per_second",
         1024,
         500,
-        "What limits zmesh is the CPU of both cores. Between machines encryption takes a third of it, 1 us a message "
-        "at either end.",
+        "What limits zmesh is the CPU of both cores. Where it encrypts, that takes a third of it.",
     ),
     Case(
         "one-way/65536",
@@ -170,8 +161,8 @@ CASES = (
         "megabytes_per_second",
         65_536,
         50,
-        "What limits zmesh is Python's part in each message, 10 us at either end. Over ZeroMQ CURVE takes 60 us: "
-        "its cipher has no instructions in the processor, as TLS's has.",
+        "What limits zmesh is Python's part in each frame, and the receiver's copy of each payload for its handler. "
+        "Over TLS each side encrypts and copies on one core. CURVE's cipher has no instructions in the processor.",
     ),
     Case(
         "one-way/1048576",
@@ -181,7 +172,7 @@ CASES = (
         1 << 20,
         5,
         "What limits zmesh is the memory: each payload is copied into shared memory, and out of it for its handler. "
-        "Over ZeroMQ CURVE takes more than 1 ms at either end, in one thread.",
+        "Over TLS and CURVE each side encrypts and copies on one core.",
     ),
     Case(
         "request-reply/1",
@@ -200,8 +191,8 @@ CASES = (
         "requests_per_second",
         64,
         2000,
-        "What limits zmesh is the client's thread, 3 us a request: a coroutine, a future, a task that is woken, a "
-        "deadline.",
+        "What limits zmesh is the client's thread: for each request a coroutine, a future, a task that is woken, and "
+        "a deadline.",
     ),
     Case(
         f"fan-out-{SUBSCRIBERS}/64",
@@ -210,18 +201,16 @@ CASES = (
         "messages_per_second",
         64,
         1,
-        "What limits zmesh is the CPU that nine processes share: each message is encrypted eight times, once for each "
-        "subscriber, and decrypted as often.",
+        "What limits zmesh is the CPU that nine processes share. With CURVE each message is encrypted eight times, "
+        "once for each subscriber, and decrypted as often.",
     ),
 )
 # Messages that take about a second on two cores at 2.5 GHz, in the order of CASES; 0 takes no part.
 COUNTS = {
-    "zmesh": (1_000_000, 500_000, 25_000, 3_000, 12_000, 250_000, 150_000),
-    "zmesh-tcp": (1_000_000, 300_000, 7_000, 700, 4_000, 250_000, 0),
+    "zmesh": (1_000_000, 400_000, 25_000, 3_000, 6_000, 200_000, 150_000),
     "pyzmq": (800_000, 250_000, 9_000, 900, 10_000, 120_000, 120_000),
     "pyzmq-counted": (0, 0, 0, 0, 0, 200_000, 0),
     "zenoh": (500_000, 350_000, 20_000, 2_000, 8_000, 12_000, 80_000),
-    "zenoh-tcp": (0, 0, 12_000, 1_000, 0, 0, 0),
     "nats-py": (200_000, 90_000, 3_000, 300, 6_000, 25_000, 30_000),
     "redis-py": (100_000, 60_000, 1_200, 70, 8_000, 40_000, 15_000),
     "pynng": (130_000, 110_000, 9_000, 700, 10_000, 10_000, 25_000),
@@ -232,30 +221,41 @@ COUNTS = {
 
 # -- ranks -------------------------------------------------------------------------------------------------------------
 
-UNENCRYPTED = "plain"
+KINDS = {"plain": (UNIX, TCP), "encrypted": ENCRYPTED}  # a contender is ranked only among those of its kind
+
+
+@dataclass(frozen=True, slots=True)
+class Spread:
+    """The median of some runs, and the least and the greatest."""
+
+    value: float
+    minimum: float
+    maximum: float
+
+    @classmethod
+    def of(cls, row: Mapping[str, Any]) -> Spread:
+        """That of a row of the results."""
+        return cls(row["value"], row["minimum"], row["maximum"])
+
+    def text(self, number: Callable[[float], str]) -> str:
+        """As the page shows it."""
+        return f"{number(self.value)} [{number(self.minimum)} - {number(self.maximum)}]"
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """One contender in one case: the median of its runs, and the least and the greatest."""
+    """One contender in one case."""
 
     key: str  # of ``SYSTEMS``
-    encryption: str
-    value: float
-    minimum: float
-    maximum: float
+    way: str
+    figure: Spread
     lost_percent: float  # in the worst run
-    ours_to_it: float  # the median of zmesh's figure divided by it, round by round; 1 for zmesh
-
-    @property
-    def is_encrypted(self) -> bool:
-        """Whether anybody who listens on the way reads nothing."""
-        return self.encryption != UNENCRYPTED
+    ours_to_it: Mapping[str, Spread]  # zmesh's figure divided by it round by round, by the way of zmesh
 
     @property
     def label(self) -> str:
-        """Its name, and how it is encrypted."""
-        return f"{SYSTEMS[self.key].name} ({self.encryption})"
+        """Its name, and its way."""
+        return f"{SYSTEMS[self.key].name} ({WAY_NAMES[self.way]})"
 
 
 def measured_cases(report: Mapping[str, Any]) -> list[Case]:
@@ -263,22 +263,20 @@ def measured_cases(report: Mapping[str, Any]) -> list[Case]:
     return [case for case in CASES if case.name in report["cases"]]
 
 
-def standings(case: Case, rows: Iterable[Mapping[str, Any]]) -> list[Standing]:
-    """The contenders of a case, the quickest first."""
-    by_variant: dict[str, dict[str, Mapping[str, Any]]] = {}
-    for row in rows:
-        by_variant.setdefault(row["variant"].partition(" / ")[2] or row["variant"], {})[row["metric"]] = row
-    found = [_standing(case, variant, metrics) for variant, metrics in by_variant.items()]
-    return sorted(found, key=lambda each: each.value if case.less_is_better else -each.value)
-
-
-def _standing(case: Case, variant: str, metrics: Mapping[str, Mapping[str, Any]]) -> Standing:
-    encryption, _, key = variant.partition(",")
-    value, least, most = (float(metrics[case.metric][name]) for name in ("value", "minimum", "maximum"))
-    lost_percent = 100 - metrics["delivered_percent"]["minimum"] if "delivered_percent" in metrics else 0.0
+def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[Standing]:
+    """The contenders of a case that are of one of the ``KINDS``, the quickest first."""
+    by_name = {(row["variant"], row["metric"]): row for row in rows}
     # Megabytes are messages of one size, and only the messages have a ratio.
-    ratio = metrics.get(f"{case.metric.replace('megabytes', 'messages')}_ratio", {"value": 1.0})
-    return Standing(key, encryption, value, least, most, lost_percent, ratio["value"])
+    ratio = f"{case.metric.replace('megabytes', 'messages')}_ratio"
+    found = []
+    for (variant, metric), row in by_name.items():
+        way, _, key = variant.partition(",")
+        if metric == case.metric and way in KINDS[kind]:
+            delivered = by_name.get((variant, "delivered_percent"), {"minimum": 100})
+            ratios = {ours: by_name.get((f"{ours},{OURS} / {variant}", ratio)) for ours in KINDS[kind]}
+            spreads = {ours: Spread.of(each) for ours, each in ratios.items() if each}
+            found.append(Standing(key, way, Spread.of(row), 100 - delivered["minimum"], spreads))
+    return sorted(found, key=lambda each: each.figure.value, reverse=not case.less_is_better)
 
 
 # -- the figure --------------------------------------------------------------------------------------------------------
@@ -298,43 +296,35 @@ PACKAGES = (
     "python-dateutil",
     "six",
 )
-COLUMNS = 2
-WIDTH_INCHES, ROW_INCHES = 11.0, 3.4
-PLAIN, ENCRYPTED, OURS_COLOUR = "#b8c4d0", "#4f6d8a", "#d9622b"
-BAR = 0.4
+WIDTH_INCHES, ROW_INCHES = 11.0, 2.7
+OURS_COLOUR, OTHERS_COLOUR = "#d9622b", "#8fa3b8"
 
 
 def draw(report: Mapping[str, Any], stem: Path) -> None:
-    """Write the figure as SVG. Raises ``ServerMissing``."""
+    """Write the figure as SVG: a row for each case, with a panel for each kind. Raises ``ServerMissing``."""
     fetched("matplotlib", "matplotlib/__init__.py", from_pypi(*PACKAGES))
     library("matplotlib", "matplotlib").use("Agg")
     pyplot = library("matplotlib", "matplotlib.pyplot")
     pyplot.rcParams |= {"svg.fonttype": "none", "svg.hashsalt": "zmesh", "font.size": 9}  # the same bytes each time
     cases = measured_cases(report)
-    rows = -(-(len(cases) + 1) // COLUMNS)
-    figure, panels = pyplot.subplots(rows, COLUMNS, figsize=(WIDTH_INCHES, ROW_INCHES * rows), layout="constrained")
-    for panel, case in zip(panels.flat, cases, strict=False):
-        _draw_case(panel, case, standings(case, report["cases"][case.name]["rows"]))
-    for panel in panels.flat[len(cases) :]:
-        panel.axis("off")
-    colours = {"zmesh": OURS_COLOUR, "encrypted": ENCRYPTED, "plain": PLAIN}
-    boxes = [pyplot.Rectangle((0, 0), 1, 1, color=colour) for colour in colours.values()]
-    panels.flat[len(cases)].legend(boxes, colours, loc="center", frameon=False, fontsize=11)
+    size = (WIDTH_INCHES, ROW_INCHES * len(cases))
+    figure, panels = pyplot.subplots(len(cases), len(KINDS), figsize=size, layout="constrained", squeeze=False)
+    for row, case in zip(panels, cases, strict=True):
+        for panel, kind in zip(row, KINDS, strict=True):
+            _draw_case(panel, case, kind, standings(case, report["cases"][case.name]["rows"], kind))
     figure.savefig(f"{stem}.svg", metadata={"Date": None})
     pyplot.close(figure)
 
 
-def _draw_case(panel: Any, case: Case, found: list[Standing]) -> None:
-    keys = list(dict.fromkeys(each.key for each in found))
-    for each in found:
-        place = keys.index(each.key) + (0 if each.key == OURS else BAR / 2 if each.is_encrypted else -BAR / 2)
-        colour = OURS_COLOUR if each.key == OURS else ENCRYPTED if each.is_encrypted else PLAIN
-        spread = [[each.value - each.minimum], [each.maximum - each.value]]
-        panel.barh(place, each.value, BAR, color=colour, xerr=spread, error_kw={"elinewidth": 0.8, "ecolor": "#333333"})
-    panel.set_yticks(range(len(keys)), [SYSTEMS[key].name for key in keys])
+def _draw_case(panel: Any, case: Case, kind: str, found: list[Standing]) -> None:
+    for place, each in enumerate(found):
+        colour, figure = OURS_COLOUR if each.key == OURS else OTHERS_COLOUR, each.figure
+        spread = [[figure.value - figure.minimum], [figure.maximum - figure.value]]
+        panel.barh(place, figure.value, color=colour, xerr=spread, error_kw={"elinewidth": 0.8, "ecolor": "#333333"})
+    panel.set_yticks(range(len(found)), [each.label for each in found])
     panel.invert_yaxis()
-    panel.locator_params(axis="x", nbins=5)
-    title = case.title.replace(": ", "\n") + (" (less is better)" if case.less_is_better else "")
+    panel.locator_params(axis="x", nbins=4)
+    title = case.title.replace(": ", f", {kind}\n") + (" (less is better)" if case.less_is_better else "")
     panel.set_title(title, fontsize=10, loc="left")
     panel.xaxis.set_major_formatter(lambda value, _place: f"{value:,.0f}")
     panel.spines[["top", "right"]].set_visible(False)
@@ -343,10 +333,13 @@ def _draw_case(panel: Any, case: Case, found: list[Standing]) -> None:
 # What follows stands in docs/figures.md between these two lines, and is written anew with each comparison.
 BEGIN, END = "<!-- comparison: written by perf/compare.py -->\n", "<!-- end -->\n"
 
-INTRODUCTION = """Each library does the same work for a Python program. With zmesh, what is lost on the way is sent again. Between machines it encrypts everything; between programs of one user on one machine, as here, the kernel keeps others out. *zmesh over ZeroMQ* is how machines talk with `--no-tls`; what they do otherwise is under [the ways between two nodes](#the-ways-between-two-nodes).
+INTRODUCTION = """Each library does the same work for a Python program. With zmesh, what is lost on the way is sent again. Each case has two tables, and no ratio crosses from one to the other:
+
+- **Plain** is for programs of one user on one machine, where the kernel keeps others out. zmesh uses a Unix socket there. So does every other library but NATS, whose server has only TCP; pyzmq and Zenoh run over TCP too.
+- **Encrypted** is for programs on different machines, here over TCP on loopback. zmesh runs over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. Its broadcasts always use CURVE between machines, so the fan-out has no zmesh over TLS.
 """  # noqa: E501 - a paragraph of Markdown is one line
 METHOD = """- **Two processes on loopback** (nine for the fan-out), and a server between them where the library has one, all started afresh for each run. The clock runs from the first send to the last message received.
-- **Rounds are interleaved**: each measures every contender once. Figures are medians [least - greatest] of the rounds, and *zmesh / it* is the median of the ratios within a round. A table has a column for what was lost only if something was.
+- **Rounds are interleaved**: each measures every contender once. Figures are medians [least - greatest] of the rounds, and *zmesh / it* is that of the ratios within each round: of times, less than 1 means that zmesh is quicker. A table has a column for what was lost only if something was.
 - **Each library has the options that are fastest** of those in its documentation, as far as we found them. Servers write nothing to a disk. Event loops are uvloop's. zmesh has its defaults.
 """  # noqa: E501 - as above
 QUIET_PERCENT = 10  # of the CPU in use by others, and the figures count
@@ -354,12 +347,11 @@ QUIET_PERCENT = 10  # of the CPU in use by others, and the figures count
 
 def page(report: Mapping[str, Any], figure: Path | None) -> str:
     """The comparison as a part of a page; ``figure`` is its drawing, without the ending."""
-    found = {case: standings(case, report["cases"][case.name]["rows"]) for case in measured_cases(report)}
     parts = [INTRODUCTION, *_warning(report)]
     if figure:
         parts.append(f"![Every case as bars]({figure.name}.svg)\n")
-    parts += [_who(found), METHOD, _where(report)]
-    parts += [_section(case, each, report["cases"][case.name]) for case, each in found.items()]
+    parts += [_who(report), METHOD, _where(report)]
+    parts += [_section(case, report["cases"][case.name]) for case in measured_cases(report)]
     return "\n".join(parts)
 
 
@@ -383,18 +375,12 @@ def _table(head: Iterable[str], lines: Iterable[Iterable[str]]) -> str:
     return "".join(f"| {' | '.join(line)} |\n" for line in (head, rule, *lines))
 
 
-def _place(found: list[Standing]) -> int:
-    return 1 + [each.key for each in found].index(OURS)
-
-
-def _who(found: Mapping[Case, list[Standing]]) -> str:
+def _who(report: Mapping[str, Any]) -> str:
     """What each of those that took part uses, and what it promises."""
-    keys = dict.fromkeys(key for key in SYSTEMS for each in found.values() if key in {one.key for one in each})
-    head = ("", "one way", "requests", "fan-out", "what is sent one way is acknowledged by", "encrypted by")
-    systems = (SYSTEMS[key] for key in keys)
-    lines = (
-        (each.name, each.one_way, each.requests, each.fan_out, each.acknowledged, each.encryption) for each in systems
-    )
+    keys = {row["variant"].rpartition(",")[2] for measured in report["cases"].values() for row in measured["rows"]}
+    head = ("", "one way", "requests", "fan-out", "what is sent one way is acknowledged by")
+    systems = (system for key, system in SYSTEMS.items() if key in keys)
+    lines = ((each.name, each.one_way, each.requests, each.fan_out, each.acknowledged) for each in systems)
     return _table(head, lines).replace("---:", "---")
 
 
@@ -403,34 +389,31 @@ def _where(report: Mapping[str, Any]) -> str:
     return f"The machine: {report['machine']}. The versions: {versions}.\n"
 
 
-def _section(case: Case, found: list[Standing], measured: Mapping[str, Any]) -> str:
+def _section(case: Case, measured: Mapping[str, Any]) -> str:
+    by_kind = {kind: found for kind in KINDS if (found := standings(case, measured["rows"], kind))}
+    tables = "".join(f"{_kind_table(kind, found)}\n" for kind, found in by_kind.items())
+    before = [each.label for found in by_kind.values() for each in takewhile(lambda one: one.key != OURS, found)]
+    verdict = f"Before zmesh: {', '.join(before)}. {case.limit}\n\n" if before else ""
+    return f"### {case.title}\n\n{tables}{verdict}`{measured['command']}`\n"
+
+
+def _kind_table(kind: str, found: list[Standing]) -> str:
+    our_ways = [way for way in WAYS if any((each.key, each.way) == (OURS, way) for each in found)]
     has_lost = any(each.lost_percent for each in found)
-    head = ("", "plain", "zmesh / it", "encrypted", "zmesh / it", *["lost"] * has_lost)
-    by_key: dict[str, dict[bool, Standing]] = {}
-    for each in found:
-        by_key.setdefault(each.key, {})[each.is_encrypted] = each
-    lines = ([_name(key), *_cells(both, key == OURS)][: len(head)] for key, both in by_key.items())
-    return f"### {case.title}\n\n{_table(head, lines)}\n{_verdict(case, found)}`{measured['command']}`\n"
+    head = (kind, "measured", *(f"zmesh ({WAY_NAMES[way]}) / it" for way in our_ways), *["lost"] * has_lost)
+    return _table(head, (list(_cells(each, our_ways))[: len(head)] for each in found))
 
 
-def _name(key: str) -> str:
-    return f"**{SYSTEMS[key].name}**" if key == OURS else SYSTEMS[key].name
+def _cells(each: Standing, our_ways: list[str]) -> Iterator[str]:
+    yield f"**{each.label}**" if each.key == OURS else each.label
+    yield each.figure.text(_number)
+    for way in our_ways:
+        yield each.ours_to_it[way].text(_ratio) if way in each.ours_to_it else ""
+    yield f"{each.lost_percent:.2g} %" if each.lost_percent else "0"
 
 
-def _cells(both: Mapping[bool, Standing], is_ours: bool) -> Iterator[str]:
-    for is_encrypted in (False, True):
-        if each := both.get(is_encrypted):
-            yield f"{_number(each.value)} [{_number(each.minimum)} - {_number(each.maximum)}]"
-            yield "" if is_ours else f"{each.ours_to_it:.2f}"
-        else:
-            yield from ("", "")
-    lost_percent = max(each.lost_percent for each in both.values())
-    yield f"{lost_percent:.2g} %" if lost_percent else "0"
-
-
-def _verdict(case: Case, found: list[Standing]) -> str:
-    before = found[: _place(found) - 1]
-    return f"Before zmesh: {', '.join(each.label for each in before)}. {case.limit}\n\n" if before else ""
+def _ratio(value: float) -> str:
+    return _number(value) if value >= 10 else f"{value:.2f}"
 
 
 def _number(value: float) -> str:

@@ -1,7 +1,7 @@
 """The other systems of ``perf/compare.py``, each played by the same two sides.
 
-``job.pattern`` names the system. Where it has a server, both sides are given the server's port. Where it has none, the
-listening side tells the script its own. Both sides report as those in ``_baselines`` and ``_mesh`` do.
+``job.pattern`` names the system. Where it has a server, both sides are given the server's address. Where it has none,
+the listening side tells the script its own. Both sides report as those in ``_baselines`` and ``_mesh`` do.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from _harness import Channel, Job, Role, Stopwatch, latency_values, run_on_loop
+from _harness import TCP, TLS, UNIX, Channel, Job, Role, Stopwatch, latency_values, run_on_loop
 from _servers import SERVERS, free_port
 
 # -- what each system must be able to do -------------------------------------------------------------------------------
@@ -47,10 +47,16 @@ def trusting(identity: str) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=identity)
 
 
-class Line(ABC):
-    """One rival between two sides. ``job.address`` is a port: a server's, or the other side's; who has none listens.
+def new_address(job: Job) -> str:
+    """Where a side listens that cannot choose that itself."""
+    return f"{job.home}/socket" if job.way == UNIX else str(free_port())
 
-    ``job.server_key`` is the file with the certificate and its key, "" for no encryption.
+
+class Line(ABC):
+    """One rival between two sides. ``job.address`` is a server's, or the other side's; a side that has none listens.
+
+    An address is a port, or the path of a Unix socket. ``job.server_key`` is the file with the certificate and its key
+    for TLS. A line has one endpoint, so its bytes can take no other way than the job's.
     """
 
     def __init__(self, job: Job) -> None:
@@ -111,6 +117,7 @@ class Grpc(Line):
         self._grpc = library("grpcio", "grpc")
         self._identity = Path(job.server_key).read_bytes() if job.server_key else b""
         self._streams: list[Any] = []  # that have been opened, or that clients have opened
+        self._reading: list[asyncio.Future[None]] = []
         self._opened = asyncio.Event()
         self._closed = asyncio.Event()
         self._attend: Callable[[Any], Awaitable[object]] = lambda _stream: self._closed.wait()
@@ -122,7 +129,7 @@ class Grpc(Line):
             await self._serve()
 
     async def _connect(self) -> None:
-        target, channel = f"localhost:{self.address}", self._grpc.aio
+        target, channel = f"{'unix' if self.job.way == UNIX else 'localhost'}:{self.address}", self._grpc.aio
         if self._identity:
             credentials = self._grpc.ssl_channel_credentials(self._identity)
             self._end: Any = channel.secure_channel(target, credentials, options=OPTIONS)
@@ -143,7 +150,8 @@ class Grpc(Line):
             credentials = self._grpc.ssl_server_credentials([(self._identity, self._identity)])
             self.address = str(self._end.add_secure_port("localhost:0", credentials))
         else:
-            self.address = str(self._end.add_insecure_port("localhost:0"))
+            self.address = new_address(self.job)
+            self._end.add_insecure_port(f"unix:{self.address}")
         await self._end.start()
 
     def _add(self, stream: Any) -> None:
@@ -159,6 +167,8 @@ class Grpc(Line):
 
     async def close(self) -> None:
         self._closed.set()
+        for task in self._reading:
+            task.cancel()
         if self.job.address:
             await self._end.close()
         else:
@@ -287,7 +297,7 @@ class Pynng(Line):
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
-        self.address = job.address or str(free_port())
+        self.address = job.address or new_address(job)
         self._pynng = library("pynng", "pynng")
 
     async def open(self) -> None:
@@ -298,7 +308,7 @@ class Pynng(Line):
                 setattr(self._socket, queue, QUEUE)
             except self._pynng.NotSupported:
                 continue  # this kind of socket has no such queue
-        url = f"tls+tcp://localhost:{self.address}" if self.job.server_key else f"tcp://127.0.0.1:{self.address}"
+        url = {UNIX: "ipc://", TLS: "tls+tcp://localhost:"}[self.job.way] + self.address
         if self.job.address:
             self._socket.dial(url, block=True)
         else:
@@ -371,10 +381,10 @@ class Redis(Line):
 
     async def open(self) -> None:
         redis: Any = library("redis-py", "redis")
-        options: dict[str, Any] = {"port": int(self.address)}
-        if self.job.server_key:
-            options |= {"ssl": True, "ssl_ca_certs": self.job.server_key}
-        self._client = redis.Redis("127.0.0.1", **options)
+        if self.job.way == UNIX:
+            self._client = redis.Redis(unix_socket_path=self.address)
+        else:
+            self._client = redis.Redis("127.0.0.1", int(self.address), ssl=True, ssl_ca_certs=self.job.server_key)
         self._heard = self._client.pubsub(ignore_subscribe_messages=True)
         self._errors = (redis.ConnectionError, ValueError, OSError)
 
@@ -456,14 +466,12 @@ class Zenoh(Line):
     """``Publisher.put`` that waits where it would drop (the default drops), callbacks, ``Querier.get``.
 
     From 3 KiB on, zenoh hands messages over in shared memory by default, past the network and past encryption. So that
-    is on where nothing is encrypted, and there alone.
+    is on beside a Unix socket, as it is in zmesh, and there alone.
     """
-
-    shared_memory = True
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
-        self.address = job.address or str(free_port())
+        self.address = job.address or new_address(job)
         self._zenoh = library("eclipse-zenoh", "zenoh")
 
     async def open(self) -> None:
@@ -472,7 +480,7 @@ class Zenoh(Line):
 
     def _config(self) -> dict[str, Any]:
         identity = self.job.server_key
-        endpoint = f"tls/localhost:{self.address}" if identity else f"tcp/127.0.0.1:{self.address}"
+        endpoint = {UNIX: "unixsock-stream/", TCP: "tcp/127.0.0.1:", TLS: "tls/localhost:"}[self.job.way] + self.address
         files = ("root_ca_certificate", "listen_certificate", "listen_private_key")
         return {
             "mode": "peer",
@@ -480,7 +488,7 @@ class Zenoh(Line):
             "listen": {"endpoints": [] if self.job.address else [endpoint]},
             "scouting": {"multicast": {"enabled": False}, "gossip": {"enabled": False}},
             "transport": {
-                "shared_memory": {"enabled": self.shared_memory and not identity},
+                "shared_memory": {"enabled": self.job.way == UNIX},
                 "link": {"tls": dict.fromkeys(files, identity) if identity else {}},
             },
         }
@@ -526,12 +534,6 @@ class Zenoh(Line):
             raise TimeoutError
 
 
-class ZenohOverTcp(Zenoh):
-    """The same with every message over the network."""
-
-    shared_memory = False
-
-
 LINES: dict[str, Callable[[Job], Line]] = {
     "grpcio": Grpc,
     "grpcio-stream": GrpcStream,
@@ -539,7 +541,6 @@ LINES: dict[str, Callable[[Job], Line]] = {
     "pynng": Pynng,
     "redis-py": Redis,
     "zenoh": Zenoh,
-    "zenoh-tcp": ZenohOverTcp,
 }
 LOOK_S = 0.02  # between looks at whether all has come
 QUIET_S = 5.0  # no message for this long: the rest is counted as lost
@@ -625,6 +626,7 @@ async def subscribe(line: Line, channel: Channel, job: Job) -> None:
     count = Count(channel, job)
     await line.listen(count.take)
     await count.report()
+    await channel.wait_async()
 
 
 @side

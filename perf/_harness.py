@@ -35,6 +35,11 @@ ROLE_FLAG = "--role"
 Values = Mapping[str, float | str]
 T = TypeVar("T")
 
+# The ways that the bytes of a run can take, all within this machine. UNIX includes shared memory.
+UNIX, TCP, TLS, CURVE = "unix", "tcp", "tls", "curve"
+ENCRYPTED: Final = (TLS, CURVE)
+WAYS: Final = (UNIX, TLS, CURVE)  # those of zmesh, which has no TCP without encryption
+
 
 class SideFailed(Exception):
     """A side of a benchmark ended or fell silent before it had said what it was asked."""
@@ -53,7 +58,7 @@ class Job:
     rules: int = 0  # of the mesh's policy; 0: there is none
     number: int = 0  # which of the subscribers
     pattern: str = ""
-    curve: bool = False
+    way: str = UNIX
     loop: str = ""  # "uvloop", "asyncio", or "" for a side without an event loop
     home: str = ""  # directory of keys that both zmesh sides share
     listen: str = "tcp://127.0.0.1:0"
@@ -76,9 +81,6 @@ class Job:
     def towards(self, peer: Values) -> Job:
         """The same job for the side that connects to what ``peer`` announced."""
         return replace(self, address=str(peer["address"]), server_key=str(peer.get("server_key", "")))
-
-
-WAYS: Final = ("unix", "curve")  # of zmesh's messages: over Unix sockets, and over TCP with CURVE (``Job.curve``)
 
 
 class Channel:
@@ -365,10 +367,15 @@ class Contender:
     variant: str
     measure: Callable[[], Measured] = field(compare=False)
     loop: str = ""  # the event loop in the variant, "" for none
+    way: str = ""  # of its bytes; "" where all contenders of the case take the same
 
     def is_rival_of(self, ours: Contender) -> bool:
-        """Whether ``ours`` is to be divided by this one: a baseline on the same loop, or on none."""
-        return self.system != OURS and self.loop in ("", ours.loop)
+        """Whether ``ours`` is to be divided by this one: a baseline on the same loop, or on none.
+
+        Both encrypt, or neither does: no ratio compares a run that pays for a cipher with one that does not.
+        """
+        is_alike = (self.way in ENCRYPTED) == (ours.way in ENCRYPTED)
+        return self.system != OURS and self.loop in ("", ours.loop) and is_alike
 
 
 @dataclass(frozen=True, slots=True)

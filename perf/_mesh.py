@@ -1,8 +1,8 @@
 """The zmesh sides, through the public API alone and with its defaults: what a user of the library would write.
 
-Both sides of a run share one directory of keys, so the second is of the first one's mesh without being invited. As they
-are on one machine, messages go over Unix sockets; with ``job.curve`` over ZeroMQ, encrypted, or over TLS if
-``ZMESH_TLS`` is ``yes``.
+Both sides of a run share one directory of keys, so the second is of the first one's mesh without being invited.
+``job.way`` says how they talk. A node takes whichever way works at the moment, so what is measured stands in a block of
+``timed``, which waits for the job's way and fails the run if its bytes took another.
 """
 
 from __future__ import annotations
@@ -10,14 +10,32 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
+import socket
+import struct
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from _harness import STALL_S, START_S, Channel, Job, Role, Stopwatch, done_or_stalled, latency_values, run_on_loop
+from _harness import (
+    CURVE,
+    STALL_S,
+    START_S,
+    TLS,
+    UNIX,
+    Channel,
+    Job,
+    Role,
+    Stopwatch,
+    done_or_stalled,
+    latency_values,
+    run_on_loop,
+)
 
 import zmesh
+from zmesh.process.forks import direct_descriptors
 
 LISTENING = 1  # the agent id of the side that listens for the other's connection
 CONNECTING = 2  # and of the one that connects; subscribers count on from here
@@ -36,20 +54,107 @@ def side(main: Side) -> Role:
     return play
 
 
-async def _joined(main: Side, channel: Channel, job: Job) -> None:
-    config = zmesh.NetworkConfig(
+def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
+    """The defaults, on loopback, without the ways that a node would prefer to the job's."""
+    return zmesh.NetworkConfig(
         mesh="perf",
-        node_id=f"side-{job.number}" if job.address else "listening",
+        node_id=node_id,
         home=Path(job.home),
         listen=job.listen,
         mdns=False,
         bootstrap=(job.address,) if job.address else (),
-        unix_sockets=not job.curve,
+        unix_sockets=job.way == UNIX,
+        tls=job.way != CURVE,
     )
-    if job.curve and "ZMESH_TLS" not in os.environ:
-        config = config.with_changes(tls=False)
-    async with zmesh.AgentNetwork(config) as network:
+
+
+async def _joined(main: Side, channel: Channel, job: Job) -> None:
+    async with zmesh.AgentNetwork(config_of(job, f"side-{job.number}" if job.address else "listening")) as network:
         await main(network, channel, job)
+
+
+# -- which way the bytes take ------------------------------------------------------------------------------------------
+
+# The kernel counts the bytes of each TCP connection, so the check costs a run nothing. What the node counts beyond
+# that went over Unix sockets, or over connections that are closed by now.
+
+DATA_PORT, PUBLISH_PORT = 2, 3  # after the first port of a node; the two before them are the control plane's
+TCP_BYTES = struct.Struct("128xQ64xQ")  # tcpi_bytes_received and tcpi_bytes_sent of Linux's ``struct tcp_info``
+STRAY_SHARE, STRAY_BYTES = 0.01, 4096  # may take another way: subscriptions and pings are no part of the work
+POLL_S = 0.01
+
+
+class WrongWay(Exception):
+    """The bytes of a run do not take the way that its figure would be labelled with."""
+
+
+class TcpConnection(NamedTuple):
+    """A TCP connection of the data plane."""
+
+    way: str
+    is_subscription: bool
+    carried_bytes: int  # in both directions
+
+
+@asynccontextmanager
+async def timed(network: zmesh.AgentNetwork, way: str, patience_s: float = START_S) -> AsyncIterator[Stopwatch]:
+    """Start a stopwatch when ``way`` stands, and check afterwards that the block's bytes took it. Raises ``WrongWay``.
+
+    Enter it after a warm-up that was answered or acknowledged: a node connects only when it has something to send.
+    """
+    await _until_way_stands(network, way, patience_s)
+    before, connections = network.statistics(), _tcp_connections(network)
+    yield Stopwatch()
+    after = network.statistics()
+    if after.frames_resent > before.frames_resent:
+        raise WrongWay(f"a connection broke during a run over {way}")
+    carried = Counter[str]()
+    for ports, each in _tcp_connections(network).items():
+        carried[each.way] += each.carried_bytes - (connections[ports].carried_bytes if ports in connections else 0)
+    counted = after.bytes_sent + after.bytes_received - before.bytes_sent - before.bytes_received
+    carried[UNIX if way == UNIX else "Unix sockets, or connections that have ended"] = max(0, counted - carried.total())
+    if carried.total() - carried[way] > STRAY_BYTES + STRAY_SHARE * carried.total():
+        shares = ", ".join(f"{size / carried.total():.0%} over {name}" for name, size in (+carried).most_common())
+        raise WrongWay(f"the bytes of a run over {way} went {shares}")
+
+
+async def _until_way_stands(network: zmesh.AgentNetwork, way: str, patience_s: float) -> None:
+    """Nodes begin over ZeroMQ while the other makes its certificate for TLS, or is slow to answer at its Unix socket.
+
+    They close that connection when they have left it. Subscriptions have no way over TLS.
+    """
+    deadline = time.monotonic() + patience_s
+    while way != CURVE and any(
+        each.way == CURVE and not (each.is_subscription and way == TLS) for each in _tcp_connections(network).values()
+    ):
+        if time.monotonic() > deadline:
+            raise WrongWay(f"after {patience_s:g} s the nodes still talk over ZeroMQ, and not over {way}")
+        await asyncio.sleep(POLL_S)
+
+
+def _tcp_connections(network: zmesh.AgentNetwork) -> dict[tuple[int, int], TcpConnection]:
+    """Those of this process, by the ports of both ends."""
+    first_ports = [node.port for node in network.registry.nodes()]
+    found = {}
+    for descriptor, ports, carried_bytes in _tcp_sockets():
+        offsets = {port - first for port in ports for first in first_ports}
+        if descriptor in direct_descriptors:
+            found[ports] = TcpConnection(TLS, False, carried_bytes)
+        elif offsets & {DATA_PORT, PUBLISH_PORT}:
+            found[ports] = TcpConnection(CURVE, PUBLISH_PORT in offsets, carried_bytes)
+    return found
+
+
+def _tcp_sockets() -> Iterator[tuple[int, tuple[int, int], int]]:
+    for path in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # it is closed by now, not of TCP, or not connected
+            if os.readlink(path).startswith("socket:"):
+                with socket.fromfd(int(path.name), socket.AF_INET, socket.SOCK_STREAM) as copy:
+                    counts = TCP_BYTES.unpack(copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES.size))
+                    yield int(path.name), (copy.getsockname()[1], copy.getpeername()[1]), sum(counts)
+
+
+# -- the sides ---------------------------------------------------------------------------------------------------------
 
 
 class Tally:
@@ -127,22 +232,26 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     if job.rules:
         await network.apply_policy(policy_of(job.rules), timeout_s=START_S)
-    await send_all(agent, LISTENING, channel, job)
+    await send_all(network, agent, LISTENING, channel, job)
 
 
-async def send_all(agent: zmesh.Agent, to: int | zmesh.Capability, channel: Channel, job: Job) -> None:
+async def send_all(
+    network: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | zmesh.Capability, channel: Channel, job: Job
+) -> None:
     """Warm up, send the job's messages when the script says so, and tell it how long that took."""
-    for _ in range(job.warmup):
-        await agent.send(to, bytes(job.size - 1))
+    await _send_until_delivered(agent, to, bytes(job.size - 1), job.warmup)
     await channel.wait_async()
-    payload = bytes(job.size)
-    watch = Stopwatch()
-    for _ in range(job.count - 1):
+    async with timed(network, job.way) as watch:
+        await _send_until_delivered(agent, to, bytes(job.size), job.count)
+        await channel.wait_async()
+    channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+
+
+async def _send_until_delivered(agent: zmesh.Agent, to: int | zmesh.Capability, payload: bytes, count: int) -> None:
+    for _ in range(count - 1):
         await agent.send(to, payload)
     last = await agent.send(to, payload)
     await last.delivered(timeout_s=STALL_S)
-    await channel.wait_async()
-    channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
 
 
 @side
@@ -155,10 +264,10 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
         await agent.broadcast(bytes(job.size - 1))
         await asyncio.wait([go], timeout=0.01)
     payload = bytes(job.size)
-    watch = Stopwatch()
-    for _ in range(job.count):
-        await agent.broadcast(payload)
-    await channel.wait_async()
+    async with timed(network, job.way) as watch:
+        for _ in range(job.count):
+            await agent.broadcast(payload)
+        await channel.wait_async()
     channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
 
 
@@ -168,6 +277,7 @@ async def subscribe(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
     tally = Tally(channel, job)
     await network.register_agent(CONNECTING + job.number, handler=tally.handle)
     await tally.report()
+    await channel.wait_async()
 
 
 @side
@@ -188,8 +298,8 @@ async def request_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     await _round_trips(agent, job.size, job.warmup)
-    watch = Stopwatch()
-    samples_ns = await _round_trips(agent, job.size, job.count)
+    async with timed(network, job.way) as watch:
+        samples_ns = await _round_trips(agent, job.size, job.count)
     channel.tell(**latency_values(samples_ns), **watch.values())
 
 
@@ -209,9 +319,9 @@ async def request_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) 
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     await _request_all(agent, job, job.warmup)
-    watch = Stopwatch()
-    answered = await _request_all(agent, job, job.count)
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+    async with timed(network, job.way) as watch:
+        answered = await _request_all(agent, job, job.count)
+        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
     channel.tell(sent=job.count, received=answered, elapsed_s=elapsed_s, **watch.values())
 
 

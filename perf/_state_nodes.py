@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from _harness import RUN_S, START_S, Channel, Job, Process, Role, Stopwatch, latency_values, run_on_loop
+from _mesh import config_of, timed
 
 import zmesh
 from zmesh.core.raft import RaftStatus
@@ -47,14 +48,7 @@ def node(main: Side) -> Role:
 
 
 async def _joined(main: Side, channel: Channel, job: Job) -> None:
-    config = zmesh.NetworkConfig(
-        mesh="perf",
-        node_id=f"node-{job.number}",
-        home=Path(job.home),
-        listen=job.listen,
-        mdns=False,
-        client=job.number >= VOTERS,
-    )
+    config = config_of(job, f"node-{job.number}").with_changes(client=job.number >= VOTERS)
     async with zmesh.AgentNetwork(config) as network:
         channel.tell(joined=1)
         await main(network, channel, job)
@@ -218,8 +212,8 @@ async def write(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
     if await _takes_part(network, channel, job):
         put = writing(network, job)
         await crowd(put, job, job.warmup)
-        watch = Stopwatch()
-        done, elapsed_s = await crowd(put, job, job.count)
+        async with timed(network, job.way) as watch:
+            done, elapsed_s = await crowd(put, job, job.count)
         channel.tell(done=done, elapsed_s=elapsed_s, **watch.values())
         await channel.wait_async()
 
@@ -232,8 +226,8 @@ async def read(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
         await crowd(put, job, job.warmup)
         written, writing_s = await crowd(put, job, max(job.in_flight, job.count // 5))
         await crowd(value.get, job, job.warmup)
-        watch = Stopwatch()
-        done, elapsed_s = await crowd(value.get, job, job.count)
+        async with timed(network, job.way) as watch:
+            done, elapsed_s = await crowd(value.get, job, job.count)
         writes_per_second = written / writing_s
         channel.tell(done=done, elapsed_s=elapsed_s, writes_per_second=writes_per_second, **watch.values())
         await channel.wait_async()
@@ -246,10 +240,11 @@ async def write_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
         put = writing(network, job)
         await _repeat(put, job.warmup)
         samples_ns = []
-        for _ in range(job.count):
-            started = time.monotonic_ns()
-            await put()
-            samples_ns.append(time.monotonic_ns() - started)
+        async with timed(network, job.way):
+            for _ in range(job.count):
+                started = time.monotonic_ns()
+                await put()
+                samples_ns.append(time.monotonic_ns() - started)
         channel.tell(**latency_values(samples_ns))
         await channel.wait_async()
 

@@ -1,13 +1,15 @@
 """Durable messages a second, beside what other servers keep on the disk. Run: ``python perf/durable.py``.
 
-Two processes, each a node, on this machine: ``unix`` over Unix sockets, as nodes of one machine talk; ``curve`` over
-ZeroMQ, encrypted, as machines do without TLS. A message is one ``await agent.send(..., durable=True)`` and one
-wait for its receipt: ``delivered`` is after an fsync at both ends, ``handled`` when the handler has returned.
-``--rival redis`` (nats, etcd; again for each) runs a server in the same rounds, and installs it first into
-``build/rivals``. ``--soak SECONDS`` and ``--messages N`` kill and stop both processes at random moments instead, until
-one of the two is reached, or SIGTERM comes. ``--queue N`` publishes N messages to a queue over five nodes that are
-killed in turn. ``--profile`` says where the time goes. Journals and servers' data are in
-temporary directories: set TMPDIR to measure another disk.
+Two processes, each a node, on this machine: ``unix`` over Unix sockets, as nodes of one machine talk; ``tls`` and
+``curve`` encrypted, as machines do. A message is one ``await agent.send(..., durable=True)`` and one wait for its
+receipt: ``delivered`` is after an fsync at both ends, ``handled`` when the handler has returned. ``--rival redis``
+(nats, etcd; again for each) runs a server in the same rounds, and installs it first into ``build/rivals``. Servers
+talk over TCP without encryption, so only ``unix`` is divided by them.
+
+``--soak SECONDS`` and ``--messages N`` kill and stop both processes at random moments instead, until one of the two is
+reached, or SIGTERM comes. ``--queue N`` publishes N messages to a queue over five nodes that are killed in turn.
+``--profile`` says where the time goes. Journals and servers' data are in temporary directories: set TMPDIR to measure
+another disk.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -36,8 +38,10 @@ import _mesh
 import _queue_soak
 import _rivals
 from _harness import (
+    CURVE,
     STALL_S,
     START_S,
+    TCP,
     WAYS,
     Channel,
     Contender,
@@ -46,7 +50,6 @@ from _harness import (
     Measured,
     Results,
     Role,
-    Stopwatch,
     above_zero,
     at_least,
     benchmark_parser,
@@ -56,7 +59,7 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _mesh import CONNECTING, LISTENING, Tally, announce, side
+from _mesh import CONNECTING, LISTENING, Tally, announce, side, timed
 from _rivals import RIVALS, Rival, RivalMissing, measure_rival
 from throughput import run_one_way
 
@@ -79,10 +82,10 @@ async def send_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
     agent = await _ready(network)
     await _send_all(agent, job, job.warmup, job.size - 1)
     await channel.wait_async()
-    watch = Stopwatch()
-    ended = await _send_all(agent, job, job.count, job.size)
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
-    values = watch.values()
+    async with timed(network, job.way) as watch:
+        ended = await _send_all(agent, job, job.count, job.size)
+        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+        values = watch.values()
     await channel.wait_async()
     channel.tell(sent=job.count, received=ended, elapsed_s=elapsed_s, **values)
 
@@ -118,9 +121,9 @@ async def send_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
     await _one_by_one(agent, job.warmup, job.size - 1)
     await channel.wait_async()
     syncs_ns = _fdatasyncs(Path(job.home))
-    watch = Stopwatch()
-    samples_ns = await _one_by_one(agent, job.count, job.size)
-    values = watch.values()
+    async with timed(network, job.way) as watch:
+        samples_ns = await _one_by_one(agent, job.count, job.size)
+        values = watch.values()
     syncs_ns += _fdatasyncs(Path(job.home))
     await channel.wait_async()
     fdatasync_us = latency_values(syncs_ns)["p50_us"]
@@ -172,10 +175,10 @@ async def profiled_send(network: zmesh.AgentNetwork, channel: Channel, job: Job)
     agent = await _ready(network)
     await _send_all(agent, job, job.warmup, job.size - 1)
     await channel.wait_async()
-    watch = Stopwatch()
-    with _reported(job, job.count):
-        ended = await _send_all(agent, job, job.count, job.size)
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+    async with timed(network, job.way) as watch:
+        with _reported(job, job.count):
+            ended = await _send_all(agent, job, job.count, job.size)
+        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
     await channel.wait_async()
     channel.tell(sent=job.count, received=ended, elapsed_s=elapsed_s, **watch.values())
 
@@ -269,40 +272,40 @@ def measure_server(rival: Rival, job: Job) -> Measured:
         return measure_rival(rival, job, Path(home))
 
 
-def many(scale: float, loops: list[str], rivals: list[str], pattern: str) -> Iterator[Contender]:
+def many(scale: float, loops: list[str], ways: Sequence[str], rivals: list[str], pattern: str) -> Iterator[Contender]:
     """zmesh on each loop and way, then the rivals."""
     count = max(IN_FLIGHT, int(COUNT * scale))
-    for loop, way in itertools.product(loops, WAYS):
+    for loop, way in itertools.product(loops, ways):
         receiver, sender = many_sides(count, loop, pattern, way)
-        yield Contender("zmesh", f"durable,{way},{loop}", partial(measure_many, receiver, sender), loop)
+        yield Contender("zmesh", f"durable,{way},{loop}", partial(measure_many, receiver, sender), loop, way)
     for rival in (RIVALS[name] for name in rivals):
         most = max(IN_FLIGHT, int(rival.count * scale))
         for connections in rival.connections:
             job = Job(rival.role, most, PAYLOAD_BYTES, IN_FLIGHT, IN_FLIGHT, subscribers=connections)
             variant = f"{rival.variant},{connections}-connections"
-            yield Contender(rival.name, variant, partial(measure_server, rival, job))
+            yield Contender(rival.name, variant, partial(measure_server, rival, job), way=TCP)
 
 
 def many_sides(count: int, loop: str, pattern: str, way: str) -> tuple[Job, Job]:
     """Both sides of zmesh."""
-    receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, WARMUP, loop=loop, curve=way == "curve")
+    receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, min(count, WARMUP), loop=loop, way=way)
     return receiver, dataclasses.replace(receiver, role="durable.send_many", in_flight=IN_FLIGHT, pattern=pattern)
 
 
-def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
+def one_at_a_time(scale: float, loops: list[str], ways: Sequence[str]) -> Iterator[Contender]:
     """zmesh on each loop and way."""
-    for loop, way in itertools.product(loops, WAYS):
+    for loop, way in itertools.product(loops, ways):
         count = max(200, int(5000 * scale))
-        receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, 200, loop=loop, curve=way == "curve")
+        receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, 200, loop=loop, way=way)
         sender = dataclasses.replace(receiver, role="durable.send_one")
-        yield Contender("zmesh", f"durable,{way},{loop}", partial(measure_one, receiver, sender), loop)
+        yield Contender("zmesh", f"durable,{way},{loop}", partial(measure_one, receiver, sender), loop, way)
 
 
 def profile(scale: float, loop: str) -> None:
     """Both sides' threads, without a profiler and then with one; on standard error."""
     count = max(IN_FLIGHT, int(COUNT * scale))
     for is_profiled in (0, 1):
-        receiver, sender = many_sides(count, loop, DELIVERED, "curve")
+        receiver, sender = many_sides(count, loop, DELIVERED, CURVE)
         change = partial(dataclasses.replace, subscribers=is_profiled)
         sides = (change(receiver, role="durable.profiled_receive"), change(sender, role="durable.profiled_send"))
         print(f"\n{measure_many(*sides)}", file=sys.stderr)
@@ -310,7 +313,8 @@ def profile(scale: float, loop: str) -> None:
 
 def parse(argv: list[str]) -> argparse.Namespace:
     """The command line."""
-    parser = benchmark_parser("Durable messages: two nodes on loopback TCP, a journal each.")
+    parser = benchmark_parser("Durable messages: two nodes on this machine, a journal each.")
+    parser.add_argument("--way", action="append", choices=WAYS, help="zmesh on this way alone; may be repeated")
     parser.add_argument(
         "--rival", action="append", default=[], choices=sorted(RIVALS), help="run it in the same rounds"
     )
@@ -331,7 +335,7 @@ def main(argv: list[str]) -> int:
     if play_role(argv, ROLES | _rivals.ROLES | _durable_soak.ROLES | _queue_soak.ROLES | _mesh.ROLES):
         return 0
     options = parse(argv)
-    loops = loop_names(options.loop)
+    loops, ways = loop_names(options.loop), options.way or WAYS
     if options.soak or options.messages:
         limits = (options.soak or math.inf, options.messages or math.inf)
         return _durable_soak.run(*limits, options.seed, loops[0])
@@ -345,9 +349,9 @@ def main(argv: list[str]) -> int:
             RIVALS[name].install()
         results = Results(GOALS, options)
         cases = {
-            DELIVERED: partial(many, options.scale, loops, options.rival, "delivered"),
-            HANDLED: partial(many, options.scale, loops, [], "handled"),
-            ONE: partial(one_at_a_time, options.scale, loops),
+            DELIVERED: partial(many, options.scale, loops, ways, options.rival, "delivered"),
+            HANDLED: partial(many, options.scale, loops, ways, [], "handled"),
+            ONE: partial(one_at_a_time, options.scale, loops, ways),
         }
         for case in (case for case in cases if results.wants(case)):
             run_interleaved(results, case, list(cases[case]()), options.runs)

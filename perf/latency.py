@@ -1,11 +1,12 @@
 """How long a request takes, and how many go through with 1,000 open, zmesh beside raw pyzmq.
 
 Run: ``python perf/latency.py``. Two processes on one machine, 64-byte payloads. The variant ``unix`` of zmesh is what
-it does there by itself; everything else goes over ZeroMQ with CURVE. ``request-reply/1``
-has one request open at a time and is held against blocking DEALER/ROUTER calls. ``request-reply/1000`` has 1,000 tasks,
-each awaiting its own request with its own deadline. It is held against raw DEALER/ROUTER on ``add_reader``, one frame
-a message and 1,000 open, in two shapes: ``futures`` serves 1,000 tasks likewise, each request with a future and a
-deadline, and the goal is set against it; ``window`` only counts answers, which is the most the sockets can do.
+it does there by itself, and is held against pyzmq over ``ipc://``; ``tls`` and ``curve`` are held against pyzmq with
+CURVE. ``request-reply/1`` has one request open at a time and is held against blocking DEALER/ROUTER calls.
+``request-reply/1000`` has 1,000 tasks, each awaiting its own request with its own deadline. It is held against raw
+DEALER/ROUTER on ``add_reader``, one frame a message and 1,000 open, in two shapes: ``futures`` serves 1,000 tasks
+likewise, each request with a future and a deadline, and the goal is set against it; ``window`` only counts answers,
+which is the most the sockets can do.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from itertools import product
 import _baselines
 import _mesh
 from _harness import (
+    CURVE,
     RUN_S,
+    UNIX,
     WAYS,
     Contender,
     Goal,
@@ -39,10 +42,11 @@ PAYLOAD_BYTES = 64
 IN_FLIGHT = 1000
 ONE_AT_A_TIME = "request-reply/1"
 MANY_IN_FLIGHT = f"request-reply/{IN_FLIGHT}"
+RAW_WAYS = (UNIX, CURVE)
 GOALS = (
-    Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,curve", at_most=0.6, ours="unix"),
-    Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,curve", at_most=1.6, ours="curve"),
-    Goal(ONE_AT_A_TIME, "p99_us", "dealer-router,curve", at_most=1.7, ours="curve"),
+    Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,unix", at_most=0.6),
+    Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,curve", at_most=1.6),
+    Goal(ONE_AT_A_TIME, "p99_us", "dealer-router,curve", at_most=1.7),
     Goal(MANY_IN_FLIGHT, "requests_per_second", "dealer-router,curve,futures", at_least=2.5),
 )
 
@@ -77,11 +81,12 @@ def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
     """zmesh on each loop, then blocking DEALER/ROUTER."""
     job = partial(Job, count=max(100, int(20_000 * scale)), size=PAYLOAD_BYTES, warmup=1_000)
     for loop, way in product(loops, WAYS):
-        ours = partial(job, loop=loop, curve=way == "curve")
+        ours = partial(job, loop=loop, way=way)
         sides = (ours("zmesh.echo"), ours("zmesh.request_one"))
-        yield Contender("zmesh", f"{way},acked,{loop}", partial(measure, *sides), loop)
-    sides = (job("pyzmq.echo_blocking", curve=True), job("pyzmq.request_blocking", curve=True))
-    yield Contender("pyzmq", "dealer-router,curve,blocking", partial(measure, *sides))
+        yield Contender("zmesh", f"{way},acked,{loop}", partial(measure, *sides), loop, way)
+    for way in RAW_WAYS:
+        sides = (job("pyzmq.echo_blocking", way=way), job("pyzmq.request_blocking", way=way))
+        yield Contender("pyzmq", f"dealer-router,{way},blocking", partial(measure, *sides), way=way)
 
 
 def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
@@ -90,13 +95,13 @@ def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
     mesh_count, raw_count = (max(IN_FLIGHT, int(count * scale)) for count in (600_000, 100_000))
     for loop in loops:
         for way in WAYS:
-            ours = partial(job, count=mesh_count, loop=loop, curve=way == "curve")
+            ours = partial(job, count=mesh_count, loop=loop, way=way)
             sides = (ours("zmesh.echo"), ours("zmesh.request_many"))
-            yield Contender("zmesh", f"{way},acked,{loop}", partial(measure, *sides), loop)
-        server = job("pyzmq.echo_add_reader", raw_count, loop=loop, curve=True)
-        for kind in ("futures", "window"):
-            client = job(f"pyzmq.request_{kind}", raw_count, loop=loop, curve=True)
-            yield Contender("pyzmq", f"dealer-router,curve,{kind},{loop}", partial(measure, server, client), loop)
+            yield Contender("zmesh", f"{way},acked,{loop}", partial(measure, *sides), loop, way)
+        for way, kind in product(RAW_WAYS, ("futures", "window")):
+            raw = partial(job, count=raw_count, loop=loop, way=way)
+            sides = (raw("pyzmq.echo_add_reader"), raw(f"pyzmq.request_{kind}"))
+            yield Contender("pyzmq", f"dealer-router,{way},{kind},{loop}", partial(measure, *sides), loop, way)
 
 
 CASES = {ONE_AT_A_TIME: one_at_a_time, MANY_IN_FLIGHT: many_in_flight}

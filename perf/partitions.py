@@ -16,7 +16,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -35,13 +35,13 @@ REAL: Final = 5
 PORT: Final = 7650
 
 
-def simulate_members(count: int, seeds: int) -> None:
+def simulate_members(count: int, seeds: int, cuts_s: Sequence[float]) -> None:
     """Print the median and the longest time of each shape."""
     names = [f"n{number:03}" for number in range(count)]
     for shape, rules in shapes_of(names).items():
         times = []
         for seed in range(1, seeds + 1):
-            for cut_s in CUTS_S:
+            for cut_s in cuts_s:
                 mesh = Mesh(count, seed=seed, settings=NEAR)
                 mesh.world.network.apply(*rules)
                 mesh.world.run_for(cut_s)
@@ -157,7 +157,7 @@ def parts(nodes: list[RealNode], cut: int, healed_at: float) -> Mapping[str, Cal
     }
 
 
-def measure_real() -> None:
+def measure_real(cuts_s: Sequence[float]) -> None:
     """Cut off real nodes in each shape."""
     with ExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -174,7 +174,7 @@ def measure_real() -> None:
         cut = 0
         for shape, rules in shapes_of(list(by_name)).items():
             pairs = [(one, other) for rule in rules for one in rule.sources or () for other in rule.targets or ()]
-            for cut_s in CUTS_S:
+            for cut_s in cuts_s:
                 cut += 1
                 for one, other in pairs:
                     by_name[one].deafen(by_name[other])
@@ -197,6 +197,7 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--members", type=at_least(2), default=100, help="how many simulated members (100)")
     parser.add_argument("--seeds", type=at_least(1), default=3, help="how many seeds for each shape and length (3)")
+    parser.add_argument("--cuts", type=at_least(1), nargs="+", default=CUTS_S, help="seconds, unless --work (5 15 40)")
     parser.add_argument("--work", type=at_least(2), help="how many simulated nodes at work, instead")
     parser.add_argument("--real", action="store_true", help="five real nodes, instead")
     parser.add_argument("--serve", nargs=3, help=argparse.SUPPRESS)
@@ -206,11 +207,11 @@ def main(argv: list[str]) -> int:
         home, number, join = arguments.serve
         asyncio.run(serve(home, int(number), join))
     elif arguments.real:
-        measure_real()
+        measure_real(arguments.cuts)
     elif arguments.work:
         simulate_work(arguments.work)
     else:
-        simulate_members(arguments.members, arguments.seeds)
+        simulate_members(arguments.members, arguments.seeds, arguments.cuts)
     return 0
 
 

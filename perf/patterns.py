@@ -18,6 +18,7 @@ from _baselines import RawSocket, bind, connect, opened
 from _harness import (
     RUN_S,
     STALL_S,
+    TCP,
     Channel,
     Contender,
     Goal,
@@ -403,7 +404,7 @@ def contenders(case: str, scale: float) -> Iterator[Contender]:
     size = int(case.partition("/")[2])
     count = REQUESTS if size == 1 else MESSAGES if size == 64 else CHUNKS
     for system, variant, roles in zip(("zmesh", "pyzmq"), ("pattern", BARE), CASES[case], strict=True):
-        job = partial(Job, count=max(100, int(count * scale)), size=max(size, 64), warmup=WARMUP)
+        job = partial(Job, count=max(100, int(count * scale)), size=max(size, 64), warmup=WARMUP, way=TCP)
         yield Contender(system, variant, partial(_measure_anew, [job(role) for role in roles]))
 
 

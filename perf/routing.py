@@ -1,6 +1,6 @@
 """What routing by capability costs and gains, beside messages by id in the same run. Run: ``python perf/routing.py``.
 
-Two processes on loopback TCP, eight agents on the one, a sender on the other. ``sends``: acknowledged messages one way,
+Two processes over Unix sockets, eight agents on the one, a sender on the other. ``sends``: acknowledged messages,
 by least outstanding; ``sends-by-strategy``: by each strategy. ``requests``: 1,000 in flight. ``tail``: 16 in flight at
 handlers that take 5 ms, but for one of the eight, which takes 200: what a choice by load, and a hedge after 30 ms, make
 of the slowest answers.
@@ -26,7 +26,6 @@ from _harness import (
     Process,
     Results,
     Role,
-    Stopwatch,
     benchmark_parser,
     latency_values,
     loop_names,
@@ -34,7 +33,7 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _mesh import Tally, announce, send_all, side
+from _mesh import Tally, announce, send_all, side, timed
 from throughput import measure_one_way
 
 import zmesh
@@ -75,7 +74,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """``await agent.send`` for each message, then wait until all are acknowledged."""
     agent = await network.register_agent(SENDER)
     await network.registry.wait_for_agent(AGENTS, timeout_s=START_S)
-    await send_all(agent, destination(job), channel, job)
+    await send_all(network, agent, destination(job), channel, job)
 
 
 @side
@@ -105,9 +104,9 @@ async def ask(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     agent = await network.register_agent(SENDER)
     await network.registry.wait_for_agent(AGENTS, timeout_s=START_S)
     await _ask_all(agent, job, job.warmup)
-    watch = Stopwatch()
-    samples_ns = await _ask_all(agent, job, job.count)
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+    async with timed(network, job.way) as watch:
+        samples_ns = await _ask_all(agent, job, job.count)
+        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
     channel.tell(
         sent=job.count, received=len(samples_ns), elapsed_s=elapsed_s, **latency_values(samples_ns), **watch.values()
     )

@@ -1,11 +1,11 @@
 """Shared state: strong writes beside etcd's and PySyncObj's, leaders that are killed, counters, copies that were apart.
 
-Run: ``python perf/state.py``. Each node is a process with the defaults, on loopback TCP with CURVE; three vote on the
-strong store, each with its file, and a write is acknowledged when two have it on the disk. ``--rival etcd`` and
-``--rival pysyncobj`` run three servers of that kind in the same rounds, and install them first into ``build/rivals``.
-``--clients`` says where the clients are: on the node that leads, on one that follows, or in a process of their own.
-``--profile`` says where the time of a strong write goes. Files are in temporary directories: set TMPDIR to measure
-another disk.
+Run: ``python perf/state.py``. Each node is a process with the defaults, so they talk over Unix sockets; three vote on
+the strong store, each with its file, and a write is acknowledged when two have it on the disk. ``--rival etcd`` and
+``--rival pysyncobj`` run three servers of that kind in the same rounds, over TCP and without encryption too, and
+install them first into ``build/rivals``. ``--clients`` says where the clients are: on the node that leads, as
+PySyncObj's are, on one that follows, or in a process of their own, as etcd's are. ``--profile`` says where the time of
+a strong write goes. Files are in temporary directories: set TMPDIR to measure another disk.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ import _state_nodes
 from _harness import (
     RUN_S,
     START_S,
+    TCP,
     Channel,
     Contender,
     Goal,
@@ -457,9 +458,11 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
     }[case]
     job = scaled(Job(role, count, PAYLOAD_BYTES, count // 10, in_flight), options.scale)
     for loop in loops:
-        for place in options.clients or [LEADER]:
+        for place in options.clients or ([LEADER, OUTSIDE] if "etcd" in options.rival else [LEADER]):
             ours = replace(job, loop=loop, pattern=place)
-            yield Contender("zmesh", f"clients:{place},{loop}", partial(measure, group_result, ours), loop)
+            yield Contender(
+                "zmesh", f"clients:{place},{ours.way},{loop}", partial(measure, group_result, ours), loop, ours.way
+            )
     if case != READS:
         yield from rivals(job, measure, options.rival)
 
@@ -469,11 +472,11 @@ def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iter
     if "etcd" in names:
         client = "rival.etcd" if job.in_flight > 1 else "state.etcd_one"
         one = replace(job, role=client, subscribers=1)
-        yield Contender("etcd", "etcd,3-servers", partial(measure, measure_etcd, one))
+        yield Contender("etcd", "etcd,3-servers,tcp", partial(measure, measure_etcd, one), way=TCP)
     if "pysyncobj" in names and job.in_flight > 1:
         for kind in KINDS:
             one = scaled(replace(job, role="state.pysyncobj", pattern=kind), 0.2)  # it is slow
-            yield Contender("pysyncobj", f"pysyncobj,{kind}", partial(measure, measure_pysyncobj, one))
+            yield Contender("pysyncobj", f"pysyncobj,{kind},tcp", partial(measure, measure_pysyncobj, one), way=TCP)
 
 
 def alone(measure: Measure, job: Job, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
@@ -506,11 +509,16 @@ def cases(options: argparse.Namespace, loops: list[str]) -> dict[str, Callable[[
 
 def parse(argv: list[str]) -> argparse.Namespace:
     """The command line."""
-    parser = benchmark_parser("Shared state: three nodes on loopback TCP, a file each.")
+    parser = benchmark_parser("Shared state: three nodes on this machine, a file each.")
     parser.add_argument(
         "--rival", action="append", default=[], choices=["etcd", "pysyncobj"], help="in the same rounds"
     )
-    parser.add_argument("--clients", action="append", choices=PLACES, help="of strong operations (default: leader)")
+    parser.add_argument(
+        "--clients",
+        action="append",
+        choices=PLACES,
+        help="of strong operations (default: leader; beside etcd also outside)",
+    )
     parser.add_argument("--profile", action="store_true", help="say where the time of strong writes goes instead")
     return parser.parse_args(argv)
 

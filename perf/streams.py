@@ -1,7 +1,7 @@
 """Streams beside one-way sends in the same run, and how soon a cancellation is there. Run: ``python perf/streams.py``.
 
-Two processes on loopback TCP, CURVE and acknowledgements on, defaults everywhere. ``stream/N``: one stream of items of
-N bytes, taken as they come; it is divided by ``await agent.send`` of as many messages of that size. ``cancel/1``: from
+Two processes that talk over Unix sockets, with the defaults everywhere. ``stream/N``: one stream of items of N bytes,
+taken as they come; it is divided by ``await agent.send`` of as many messages of that size. ``cancel/1``: from
 ``task.cancel()`` at the requester to the ``CancelledError`` in the handler, one at a time.
 """
 
@@ -25,7 +25,6 @@ from _harness import (
     Process,
     Results,
     Role,
-    Stopwatch,
     benchmark_parser,
     latency_values,
     loop_names,
@@ -33,7 +32,7 @@ from _harness import (
     run_interleaved,
     run_script,
 )
-from _mesh import CONNECTING, LISTENING, announce, side
+from _mesh import CONNECTING, LISTENING, announce, side, timed
 from throughput import measure_one_way
 
 import zmesh
@@ -73,10 +72,11 @@ async def take(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     async for _ in agent.stream(LISTENING, b"%d" % job.warmup, idle_timeout_s=30):
         pass
-    watch, taken = Stopwatch(), 0
-    async for _ in agent.stream(LISTENING, b"%d" % job.count, idle_timeout_s=30):
-        taken += 1
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+    taken = 0
+    async with timed(network, job.way) as watch:
+        async for _ in agent.stream(LISTENING, b"%d" % job.count, idle_timeout_s=30):
+            taken += 1
+        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
     channel.tell(received=taken, elapsed_s=elapsed_s, **watch.values())
 
 
@@ -86,17 +86,21 @@ async def cancel(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> Non
     agent = await network.register_agent(CONNECTING)
     waiting = LISTENING + 100
     await network.registry.wait_for_agent(waiting, timeout_s=START_S)
-    samples: list[int] = []
-    for _ in range(job.count):
-        asked = asyncio.create_task(agent.request(waiting, timeout_s=30))
-        await agent.request(waiting, b"?", timeout_s=30)  # the one before has begun
-        cancelled_ns = time.monotonic_ns()
-        asked.cancel()
-        stopped_ns = 0
-        while stopped_ns < cancelled_ns:
-            stopped_ns = int((await agent.request(waiting, b"?", timeout_s=30)).payload)
-        samples.append(stopped_ns - cancelled_ns)
+    await _cancellation_ns(agent, waiting)
+    async with timed(network, job.way):
+        samples = [await _cancellation_ns(agent, waiting) for _ in range(job.count)]
     channel.tell(**latency_values(samples))
+
+
+async def _cancellation_ns(agent: zmesh.Agent, waiting: int) -> int:
+    asked = asyncio.create_task(agent.request(waiting, timeout_s=30))
+    await agent.request(waiting, b"?", timeout_s=30)  # the one before has begun
+    cancelled_ns = time.monotonic_ns()
+    asked.cancel()
+    stopped_ns = 0
+    while stopped_ns < cancelled_ns:
+        stopped_ns = int((await agent.request(waiting, b"?", timeout_s=30)).payload)
+    return stopped_ns - cancelled_ns
 
 
 ROLES: dict[str, Role] = {
@@ -157,9 +161,7 @@ def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
     if play_role(argv, ROLES):
         return 0
-    options = benchmark_parser("Streams beside sends, and cancellation: two processes on loopback TCP.").parse_args(
-        argv
-    )
+    options = benchmark_parser("Streams beside sends, and cancellation: two processes of one machine.").parse_args(argv)
     results = Results((), options)
     for loop in loop_names(options.loop):
         for size in SIZES:

@@ -2,7 +2,8 @@
 
 Two processes on one machine (nine with ``--fan-out 8``). zmesh is used as its users do: one ``await agent.send`` (or
 ``agent.broadcast``) for each message, a handler that receives each, and acknowledgements. The variant ``unix`` is what
-it does on one machine by itself; ``curve`` goes over ZeroMQ, encrypted. The clock runs from the first
+it does on one machine by itself, and is held against pyzmq without encryption; ``tls`` and ``curve`` are what it does
+between machines, and are held against pyzmq with CURVE. Broadcasts never go over TLS. The clock runs from the first
 send to the last message handled; ``messages_per_second_receiver`` counts from the first message received.
 """
 
@@ -19,7 +20,10 @@ from itertools import product
 import _baselines
 import _mesh
 from _harness import (
+    CURVE,
     RUN_S,
+    TCP,
+    UNIX,
     WAYS,
     Contender,
     Goal,
@@ -56,14 +60,15 @@ ONE_WAY = (
 POLICY = Load("policy/64", 64, 1_000_000, 2_000)
 RULES = 1_000
 FAN_OUT = Load("fan-out/64", 64, 200_000, 1)
-BASELINES = (("push-pull", False), ("push-pull", True), ("dealer-router", True))
+BASELINES = (("push-pull", UNIX), ("push-pull", TCP), ("push-pull", CURVE), ("dealer-router", CURVE))
+FAN_OUT_WAYS = (UNIX, CURVE)  # between machines, published frames always go over PUB/SUB
 GOALS = (
-    Goal("one-way/64", "messages_per_second", "push-pull,plain", at_least=1.5),
+    Goal("one-way/64", "messages_per_second", "push-pull,unix", at_least=1.5),
     Goal("one-way/1024", "messages_per_second", "push-pull,curve", at_least=1.3),
     Goal("one-way/65536", "messages_per_second", "dealer-router,curve", at_least=0.9),
     Goal("one-way/1048576", "messages_per_second", "dealer-router,curve", at_least=0.9),
     Goal("policy/64", "messages_per_second", "no policy", at_least=0.95),
-    Goal("fan-out-8/64", "messages_per_second", "pub-sub,plain", at_least=1.0, ours="unix"),
+    Goal("fan-out-8/64", "messages_per_second", "pub-sub,unix", at_least=1.0, ours="unix"),
     Goal("fan-out-8/64", "messages_per_second", "pub-sub,curve", at_least=1.5, ours="curve"),
 )
 
@@ -98,7 +103,10 @@ def measure_fan_out(publisher: Job, subscriber: Job) -> Measured:
         publishing.tell()
         received = [process.ask(RUN_S) for process in subscribing]
         publishing.tell()
-        return throughput_of(subscriber, publishing.ask(), received)
+        sent = publishing.ask()
+        for process in subscribing:  # only now may they end, which takes the processor from those that still receive
+            process.tell()
+        return throughput_of(subscriber, sent, received)
 
 
 def throughput_of(job: Job, sent: Values, received: Sequence[Values]) -> Measured:
@@ -121,13 +129,13 @@ def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[C
     """zmesh on each loop, then the raw patterns."""
     count = max(2, int(load.count * scale))
     for loop, way in product(loops, WAYS):
-        job = partial(Job, count=count, size=load.size, warmup=load.warmup, loop=loop, curve=way == "curve")
+        job = partial(Job, count=count, size=load.size, warmup=load.warmup, loop=loop, way=way)
         measure = partial(measure_one_way, job("zmesh.receive"), job("zmesh.send"))
-        yield Contender("zmesh", f"{way},acked,{loop}", measure, loop)
-    for pattern, curve in BASELINES:
+        yield Contender("zmesh", f"{way},acked,{loop}", measure, loop, way)
+    for pattern, way in BASELINES:
         roles = ("pyzmq.receive_one_way", "pyzmq.send_one_way")
-        sides = (Job(role, count, load.size, load.warmup, pattern=pattern, curve=curve) for role in roles)
-        yield Contender("pyzmq", f"{pattern},{'curve' if curve else 'plain'}", partial(measure_one_way, *sides))
+        sides = (Job(role, count, load.size, load.warmup, pattern=pattern, way=way) for role in roles)
+        yield Contender("pyzmq", f"{pattern},{way}", partial(measure_one_way, *sides), way=way)
 
 
 def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
@@ -144,14 +152,14 @@ def fan_out_contenders(load: Load, subscribers: int, scale: float, loops: list[s
     """zmesh on each loop, then PUB/SUB."""
     count = max(2, int(load.count * scale))
     job = partial(Job, count=count, size=load.size, warmup=load.warmup, subscribers=subscribers)
-    for loop, way in product(loops, WAYS):
-        ours = partial(job, loop=loop, curve=way == "curve")
+    for loop, way in product(loops, FAN_OUT_WAYS):
+        ours = partial(job, loop=loop, way=way)
         measure = partial(measure_fan_out, ours("zmesh.publish"), ours("zmesh.subscribe"))
-        yield Contender("zmesh", f"{way},acked,{loop}", measure, loop)
-    for encryption in ("plain", "curve"):
-        raw = partial(job, curve=encryption == "curve")
+        yield Contender("zmesh", f"{way},acked,{loop}", measure, loop, way)
+    for way in (UNIX, TCP, CURVE):
+        raw = partial(job, way=way)
         measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe"))
-        yield Contender("pyzmq", f"pub-sub,{encryption}", measure)
+        yield Contender("pyzmq", f"pub-sub,{way}", measure, way=way)
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
