@@ -1,10 +1,8 @@
-"""That ``perf/compare.py`` runs, small and without rivals, and that its page says who was quicker and who lost what."""
+"""The page of ``perf/compare.py`` says who was quicker and who lost what, among the plain and among the encrypted."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -15,44 +13,17 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 import _compare_rivals
 import _compare_run
-from _compare_page import BEGIN, CASES, END, SYSTEMS, page, put_into
+from _compare_page import BEGIN, CASES, END, SYSTEMS, page, put_into, standings
 from _compare_run import PACKAGES, Records
 from _harness import Job
 
-ROOT = Path(__file__).parents[2]
-PATIENCE_S = 360  # only a run that hangs takes so long
 
-
-@pytest.mark.parametrize(
-    ("case", "metric"),
-    [("one-way/64", "messages_per_second"), ("request-reply/1000", "requests_per_second")],
-)
-def test_a_case_runs_and_has_its_page(tmp_path: Path, case: str, metric: str) -> None:
-    record, written = tmp_path / "record.json", tmp_path / "page.md"
-    options = ["--rival", "none", "--case", case, "--runs", "1", "--scale", "0.001"]
-    command = [sys.executable, str(ROOT / "perf" / "compare.py"), *options, "--json", str(record)]
-    done = subprocess.run([*command, "--write", str(written)], capture_output=True, text=True, timeout=PATIENCE_S)
-    assert done.returncode == 0, done.stdout + done.stderr
-    rows = json.loads(record.read_text())["cases"][case]["rows"]
-    assert {row["variant"] for row in rows if row["metric"] == metric} >= {
-        "plain,zmesh",
-        "CURVE,zmesh-tcp",
-        "plain,pyzmq",
-        "CURVE,pyzmq",
-    }
-    assert all(row["value"] > 0 for row in rows if row["metric"] == metric)
-    assert all(row["value"] == 0 for row in rows if row["metric"] == "lost")
-    assert "| **zmesh** |" in written.read_text()
-
-
-def rows(
-    variant: str, value: float, delivered_percent: float = 100, ratio: float | None = None
-) -> list[dict[str, Any]]:
+def rows(variant: str, value: float, delivered_percent: float = 100, **ratios: float) -> list[dict[str, Any]]:
+    """``ratios`` are those of zmesh to it, by the way of zmesh."""
     figures = {"messages_per_second": value, "delivered_percent": delivered_percent}
     found = [{"variant": variant, "metric": metric, "value": figure} for metric, figure in figures.items()]
-    if ratio:
-        metric = "messages_per_second_ratio"
-        found.append({"variant": f"plain,zmesh / {variant}", "metric": metric, "value": ratio})
+    for way, ratio in ratios.items():
+        found.append({"variant": f"{way},zmesh / {variant}", "metric": "messages_per_second_ratio", "value": ratio})
     return [{**row, "minimum": row["value"], "maximum": row["value"], "runs": 3} for row in found]
 
 
@@ -64,26 +35,40 @@ def report(**cases: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def test_the_page_says_who_was_before_zmesh_and_why() -> None:
-    first = [*rows("plain,zmesh", 1200), *rows("plain,pyzmq", 1000, ratio=1.2)]
-    second = [*rows("plain,zmesh", 400), *rows("plain,pyzmq", 600, ratio=0.66), *rows("TLS,nats-py", 100, ratio=4)]
+    first = [*rows("unix,zmesh", 1200), *rows("unix,pyzmq", 1000, unix=1.2)]
+    second = [*rows("unix,zmesh", 400), *rows("tcp,pyzmq", 600, unix=0.66), *rows("tcp,nats-py", 100, unix=4)]
     written = page(report(small=first, larger=second), None)
     small, larger = written.split("### One way, 1 KiB")
     assert "Before zmesh" not in small
     assert CASES[0].limit not in small
-    assert "Before zmesh: pyzmq (plain)." in larger
+    assert "Before zmesh: pyzmq (TCP)." in larger
     assert CASES[1].limit in larger
     assert put_into(f"before\n{BEGIN}old\n{END}after\n", written) == f"before\n{BEGIN}{written}{END}after\n"
 
 
+def test_the_page_ranks_and_divides_the_encrypted_among_themselves() -> None:
+    """Plain zmesh is the quickest of all here, and the results have a ratio of it to an encrypted rival."""
+    plain = [*rows("unix,zmesh", 700), *rows("unix,zenoh", 350, unix=2)]
+    ours = [*rows("tls,zmesh", 360), *rows("curve,zmesh", 300)]
+    found = [*plain, *ours, *rows("tls,zenoh", 400, unix=1.75, tls=0.9, curve=0.75)]
+    written = page(report(larger=found), None)
+    assert "| encrypted | measured | zmesh (TLS) / it | zmesh (CURVE) / it |" in written
+    assert "| eclipse-zenoh (TLS) | 400 [400 - 400] | 0.90 [0.90 - 0.90] | 0.75 [0.75 - 0.75] |" in written
+    assert "1.75" not in written
+    assert "Before zmesh: eclipse-zenoh (TLS)." in written
+    panels = [[each.way for each in standings(CASES[1], found, kind)] for kind in ("plain", "encrypted")]
+    assert panels == [["unix", "unix"], ["tls", "tls", "curve"]]
+
+
 def test_the_page_says_what_was_lost() -> None:
-    found = [*rows("plain,zmesh", 1200), *rows("plain,pynng", 1000, delivered_percent=75, ratio=1.2)]
+    found = [*rows("unix,zmesh", 1200), *rows("unix,pynng", 1000, delivered_percent=75, unix=1.2)]
     written = page(report(small=found), None)
-    assert "| pynng | 1,000 [1,000 - 1,000] | 1.20 |  |  | 25 % |" in written
-    assert "| **zmesh** | 1,200 [1,200 - 1,200] |  |  |  | 0 |" in written
+    assert "| pynng (Unix socket) | 1,000 [1,000 - 1,000] | 1.20 [1.20 - 1.20] | 25 % |" in written
+    assert "| **zmesh (Unix socket)** | 1,200 [1,200 - 1,200] |  | 0 |" in written
 
 
 def test_the_page_warns_where_others_used_the_machine() -> None:
-    measured = report(small=rows("plain,zmesh", 1200))
+    measured = report(small=rows("unix,zmesh", 1200))
     assert "say little" not in page(measured, None)
     measured["cases"]["one-way/64"]["busy_percent"] = 60
     assert "**These figures say little: others were using up to 60 %" in page(measured, None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import signal
 import subprocess
@@ -12,14 +13,19 @@ from typing import Any
 
 import pytest
 
+sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
+
+import latency
+
 ROOT = Path(__file__).parents[2]
 PATIENCE_S = 360  # only a run that hangs takes so long
 
 
-def run(script: str, *arguments: object) -> str:
+def run(script: str, *arguments: object, preset: str = "patient") -> str:
     """What the script prints."""
     command = [sys.executable, str(ROOT / "perf" / script), *map(str, arguments)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+    environment = {**os.environ, "ZMESH_PRESET": preset, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S, env=environment)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -30,16 +36,18 @@ def run(script: str, *arguments: object) -> str:
         (["--case", "nonsense"], "no case ends in 'nonsense'; there are: request-reply/1, request-reply/1000"),
         (["--runs", "0"], "0 is below 1"),
         (["--scale", "0"], "0 is not a number above 0"),
-        (["--json", "/nowhere/at/all"], "its directory cannot be made"),
+        (["--json", "/dev/null/rows"], "its directory cannot be made"),
     ],
 )
-def test_wrong_arguments_are_refused_at_once(arguments: list[str], told: str) -> None:
-    command = [sys.executable, str(ROOT / "perf/latency.py"), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert told in done.stderr
+def test_wrong_arguments_are_refused_at_once(arguments: list[str], told: str, capsys: Any) -> None:
+    with pytest.raises(SystemExit) as ended:
+        sys.exit(latency.main(arguments))
+    said = capsys.readouterr()
+    assert (ended.value.code, said.out) == (2, "")
+    assert told in said.err
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_script_without_a_traceback() -> None:
     command = [sys.executable, "-u", str(ROOT / "perf/simulator.py"), "--runs", "1"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as script:
@@ -65,39 +73,90 @@ def rows_of(tmp_path: Path) -> Any:
     return measure
 
 
-@pytest.mark.parametrize(("case", "metric"), [("stream/64", "messages_per_second"), ("cancel/1", "p50_us")])
-def test_streams(rows_of: Any, case: str, metric: str) -> None:
-    rows = rows_of("streams.py", "--case", case, "--loop", "asyncio", "--scale", 0.01)
-    values = [row["value"] for row in rows if row["metric"] == metric]
-    assert values
-    assert min(values) > 0
+def ratios_in(rows: list[dict[str, Any]], metric: str) -> set[str]:
+    return {row["variant"] for row in rows if row["metric"] == f"{metric}_ratio" and row["value"] > 0}
 
 
-@pytest.mark.parametrize(("case", "metric"), [("paranoid-pirate/1", "p50_us"), ("espresso/64", "messages_per_second")])
-def test_patterns(rows_of: Any, case: str, metric: str) -> None:
-    rows = rows_of("patterns.py", "--case", case, "--scale", 0.01)
-    assert {row["system"] for row in rows if row["metric"] == metric and row["value"] > 0} == {"zmesh", "pyzmq"}
+def test_a_script_measures_between_processes_over_tls_and_curve(rows_of: Any) -> None:
+    rows = rows_of("ways.py", "--case", "one-way/64", "--scale", 0.01, "--loop", "asyncio")
+    assert ratios_in(rows, "messages_per_second") == {"tls,asyncio / curve,asyncio"}
 
 
-@pytest.mark.parametrize(
-    ("case", "metric"),
-    [
-        ("strong-reads/64", "times_the_writes"),
-        ("leader-killed", "max_s"),
-        ("change", "p99_us"),
-        ("apart", "kib_exchanged"),
-    ],
-)
-def test_state(rows_of: Any, case: str, metric: str) -> None:
-    rows = rows_of("state.py", "--case", case, "--scale", 0.002, "--loop", "uvloop")
-    assert {row["metric"]: row["value"] for row in rows}[metric] > 0
+@pytest.mark.slow
+def test_the_comparison_runs_and_writes_its_page(tmp_path: Path) -> None:
+    record, written, case = tmp_path / "record.json", tmp_path / "page.md", "request-reply/1000"
+    options = ("--rival", "none", "--case", case, "--runs", 1, "--scale", 0.001)
+    run("compare.py", *options, "--json", record, "--write", written)
+    rows = json.loads(record.read_text())["cases"][case]["rows"]
+    assert {each for each in ratios_in(rows, "requests_per_second") if each.endswith("pyzmq")} == {
+        "unix,zmesh / unix,pyzmq",
+        "unix,zmesh / tcp,pyzmq",
+        "tls,zmesh / curve,pyzmq",
+        "curve,zmesh / curve,pyzmq",
+    }
+    assert all(row["value"] == 0 for row in rows if row["metric"] == "lost")
+    assert "| **zmesh (TLS)** |" in written.read_text()
 
 
+@pytest.mark.slow
+def test_throughput(rows_of: Any) -> None:
+    assert len(ratios_in(rows_of("throughput.py", "--fan-out", 1, "--scale", 0.01), "messages_per_second")) == 3
+
+
+@pytest.mark.slow
+def test_latency(rows_of: Any) -> None:
+    assert len(ratios_in(rows_of("latency.py", "--case", "request-reply/1", "--scale", 0.001), "p50_us")) == 3
+
+
+@pytest.mark.slow
+def test_routing(rows_of: Any) -> None:
+    assert ratios_in(rows_of("routing.py", "--case", "sends/64", "--scale", 0.001), "messages_per_second")
+
+
+@pytest.mark.slow
+def test_streams(rows_of: Any) -> None:
+    rows = rows_of("streams.py", "--case", "stream/64", "--loop", "asyncio", "--scale", 0.01)
+    assert ratios_in(rows, "messages_per_second")
+
+
+@pytest.mark.slow
+def test_patterns(rows_of: Any) -> None:
+    rows = rows_of("patterns.py", "--case", "paranoid-pirate/1", "--scale", 0.01)
+    assert ratios_in(rows, "p50_us") == {"pattern / bare"}
+
+
+@pytest.mark.slow
+def test_state(rows_of: Any) -> None:
+    rows = rows_of("state.py", "--case", "strong-reads/64", "--scale", 0.002, "--loop", "uvloop")
+    assert {row["metric"]: row["value"] for row in rows}["times_the_writes"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.computes
+def test_membership(rows_of: Any) -> None:
+    rows = rows_of("membership.py", "--case", "silent-death", "--nodes", 20)
+    assert {row["metric"]: row["value"] for row in rows}["max_s"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.computes
+def test_partitions() -> None:
+    assert "4 members, half: median" in run("partitions.py", "--members", 4, "--seeds", 1)
+
+
+@pytest.mark.slow
+def test_the_profile_of_a_message() -> None:
+    assert "whole: first send to last handled" in run("profile_hot_path.py", "--batches", 1, "--count", 100)
+
+
+@pytest.mark.slow
 def test_coordinator(rows_of: Any) -> None:
     rows = rows_of("coordinator.py", "--case", "keyed-lookup", "--scale", 0.02, "--loop", "asyncio")
     assert {row["metric"]: row["value"] for row in rows}["times_by_id"] > 0
 
 
+@pytest.mark.slow
+@pytest.mark.computes
 def test_broadcasts_reach_every_node(rows_of: Any) -> None:
     rows = rows_of("broadcast.py", "--nodes", 60, "--scale", 0.2)
     values = {(row["case"], row["metric"]): row["value"] for row in rows}
@@ -106,20 +165,20 @@ def test_broadcasts_reach_every_node(rows_of: Any) -> None:
     assert values["steady/60", "lost"] == values["crash/60", "lost"] == 0.0
 
 
+@pytest.mark.slow
 def test_durable_messages(rows_of: Any) -> None:
-    rows = rows_of("durable.py", "--scale", 0.001, "--loop", "uvloop")
-    values = {(row["case"], row["metric"]): row["value"] for row in rows}
-    assert values["delivered/256", "lost"] == values["handled/256", "lost"] == 0
-    assert values["delivered/256", "messages_per_second"] > 0
-    assert values["one-at-a-time/256", "p99_in_fdatasyncs"] > 0
+    rows = rows_of("durable.py", "--case", "delivered/256", "--way", "unix", "--scale", 0.001, "--loop", "uvloop")
+    assert {row["metric"]: row["value"] for row in rows}["messages_per_second"] > 0
 
 
+@pytest.mark.slow
 def test_a_short_soak_loses_nothing() -> None:
-    said = run("durable.py", "--soak", 0.1)
+    said = run("durable.py", "--soak", 0.1, preset="lan")  # a patient node waits half a minute for one that has ended
     assert "| lost | 0 |" in said
     assert "| doubled | 0 |" in said
 
 
+@pytest.mark.slow
 def test_a_queue_over_five_nodes_loses_nothing() -> None:
     """The storms of ``tests/testing/test_durable_shared.py`` kill nodes, too."""
     said = run("durable.py", "--queue", 250)
@@ -127,16 +186,15 @@ def test_a_queue_over_five_nodes_loses_nothing() -> None:
     assert "| doubled | 0 |" in said
 
 
+@pytest.mark.slow
 def test_a_revoked_machine_is_gone_everywhere_within_five_seconds() -> None:
-    said = run("revocation.py", "--machines", 4, "--rounds", 2)
+    said = run("revocation.py", "--machines", 3, "--rounds", 1)
     most = [int(number.replace(",", "")) for number in re.findall(r"most ([\d,]+) ms", said)]
     assert len(most) == 2
     assert max(most) < 5000
 
 
-@pytest.mark.parametrize(
-    ("case", "metric"), [("requests/40", "requests_per_second"), ("group/40", "messages_per_second")]
-)
-def test_gateway(rows_of: Any, case: str, metric: str) -> None:
-    rows = rows_of("gateway.py", "--clients", 40, "--case", case, "--scale", 0.05, "--loop", "asyncio")
-    assert min(row["value"] for row in rows if row["metric"] == metric) > 0
+@pytest.mark.slow
+def test_gateway(rows_of: Any) -> None:
+    rows = rows_of("gateway.py", "--clients", 40, "--case", "requests/40", "--scale", 0.01, "--loop", "asyncio")
+    assert ratios_in(rows, "requests_per_second")

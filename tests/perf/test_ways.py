@@ -1,0 +1,132 @@
+"""A figure is labelled with the way that its bytes took, and a ratio compares only ways that encrypt alike."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from argparse import Namespace
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import zmesh
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
+
+import _compare_run
+import durable
+import latency
+import state
+import throughput
+import ways
+from _compare_page import CASES
+from _harness import CURVE, TLS, UNIX, WAYS, Job, Results, SideFailed
+from _mesh import WrongWay, config_of, timed
+
+LOOPS = ["asyncio"]
+PATIENCE_S = 60
+PAYLOAD = bytes(20_000)
+
+# -- ratios ------------------------------------------------------------------------------------------------------------
+
+CONTENDERS = {
+    **{
+        f"compare {case.name}": _compare_run.contenders(case, list(_compare_run.PACKAGES), 1, LOOPS[0], "identity")
+        for case in CASES
+    },
+    "latency, one": latency.one_at_a_time(1, LOOPS),
+    "latency, many": latency.many_in_flight(1, LOOPS),
+    "throughput": throughput.one_way_contenders(throughput.ONE_WAY[0], 1, LOOPS),
+    "fan-out": throughput.fan_out_contenders(throughput.FAN_OUT, 2, 1, LOOPS),
+    "ways": ways.contenders("one-way/64", 1, LOOPS[0]),
+    "durable": durable.many(1, LOOPS, WAYS, ["redis", "nats", "etcd"], "delivered"),
+    "state": state.strong(state.WRITES, Namespace(scale=1, clients=None, rival=["etcd", "pysyncobj"]), LOOPS),
+}
+CONTENDERS = {name: list(contenders) for name, contenders in CONTENDERS.items()}
+
+
+def is_encrypted(variant):
+    return bool({"tls", "curve"} & set(variant.split(",")))
+
+
+@pytest.mark.parametrize("name", CONTENDERS)
+def test_no_ratio_divides_a_plain_run_and_an_encrypted_one(name):
+    results = Results((), Namespace())
+    for contender in CONTENDERS[name]:
+        results.add(name, contender, {"messages_per_second": 1.0})
+    pairs = [row.variant.split(" / ") for row in results.ratio_rows(name)]
+    assert [pair for pair in pairs if is_encrypted(pair[0]) != is_encrypted(pair[1])] == []
+    assert {theirs for _, theirs in pairs} == {each.variant for each in CONTENDERS[name] if each.system != "zmesh"}
+
+
+@pytest.mark.parametrize("name", CONTENDERS)
+def test_the_sides_of_zmesh_are_told_the_way_of_their_label(name):
+    for contender in (each for each in CONTENDERS[name] if each.system == "zmesh"):
+        [way] = {job.way for job in contender.measure.args if isinstance(job, Job)}
+        assert way in contender.variant.split(",")
+
+
+def test_zmesh_is_compared_on_all_its_ways_but_broadcasts_never_use_tls():
+    for case in CASES:
+        ours = {each.way for each in CONTENDERS[f"compare {case.name}"] if each.system == "zmesh"}
+        assert ours == ({UNIX, CURVE} if case.kind == "fan-out" else {UNIX, TLS, CURVE})
+
+
+# -- the way of a run --------------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def warmed_up(home, way):
+    """Two nodes that are set to a way. The second has had an answer from agent 1 on the first."""
+    job = Job("", 0, 0, 0, way=way, home=str(home))
+    async with zmesh.AgentNetwork(config_of(job, "first").with_changes(preset="patient")) as first:
+        await first.register_agent(1, handler=lambda message: b"")
+        job = replace(job, address=first.info().addresses[0])
+        async with zmesh.AgentNetwork(config_of(job, "second").with_changes(preset="patient")) as second:
+            agent = await second.register_agent(2)
+            await second.registry.wait_for_agent(1, timeout_s=PATIENCE_S)
+            await agent.request(1, timeout_s=PATIENCE_S)
+            yield second, agent
+
+
+@pytest.mark.parametrize(("way", "connection"), [(UNIX, "unix"), (TLS, "tls"), (CURVE, "tcp")])
+def test_a_run_begins_when_its_way_stands_and_passes_on_it(tmp_path, way, connection):
+    async def main():
+        async with warmed_up(tmp_path, way) as (network, agent), timed(network, way):
+            assert [node.connection for node in network.registry.nodes() if not node.is_self] == [connection]
+            await agent.request(1, PAYLOAD, timeout_s=PATIENCE_S)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("way", "label", "told"),
+    [
+        (CURVE, TLS, "the nodes still talk over ZeroMQ, and not over tls"),
+        (CURVE, UNIX, "the nodes still talk over ZeroMQ, and not over unix"),
+        (TLS, CURVE, "a run over curve went .*% over tls"),
+        (UNIX, TLS, "a run over tls went 100% over Unix sockets"),
+    ],
+)
+def test_a_run_on_another_way_than_that_of_its_label_fails(tmp_path, way, label, told):
+    async def main():
+        async with warmed_up(tmp_path, way) as (network, agent):
+            async with timed(network, way):
+                pass
+            with pytest.raises(WrongWay, match=told):
+                async with timed(network, label, patience_s=0):
+                    await agent.request(1, PAYLOAD, timeout_s=PATIENCE_S)
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_fan_out_that_is_labelled_tls_gives_no_figure(monkeypatch, capfd):
+    monkeypatch.setattr(sys, "argv", [throughput.__file__])
+    monkeypatch.setenv("ZMESH_PRESET", "patient")
+    publisher = Job("zmesh.publish", 2000, 64, 1, subscribers=1, way=TLS, loop=LOOPS[0])
+    with pytest.raises(SideFailed):
+        throughput.measure_fan_out(publisher, replace(publisher, role="zmesh.subscribe"))
+    assert "% over curve" in capfd.readouterr().err
