@@ -8,10 +8,14 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.integration.meshes import in_loop, until
+from perf._servers import free_port
+from tests.integration.meshes import PATIENCE_S, in_loop, until
+from zmesh.config import PORTS_PER_NODE
 from zmesh.coordinator import pairing
-from zmesh.coordinator.pairing import Greeting, JoinRequest, PairingListener, ask_to_join
+from zmesh.coordinator.pairing import Greeting, JoinRequest, NearbyMesh, Pairing, PairingListener, ask_to_join
+from zmesh.discovery.addresses import Announcement
 from zmesh.errors import InvitationError
+from zmesh.testing import World, direct
 
 HOST = "127.0.0.1"
 
@@ -120,8 +124,136 @@ async def test_strangers_take_no_place_for_long() -> None:
 
 
 @in_loop
-async def test_nobody_there() -> None:
+async def test_the_last_place_at_the_door_is_open_and_guests_that_go_make_room() -> None:
     async with house() as at:
-        pass
-    with pytest.raises(InvitationError, match=f"port {at.port} of {HOST} cannot be reached"):
-        await at.ask()
+        waiting = [await asyncio.open_connection(HOST, at.port) for _ in range(pairing.MAX_GUESTS - 1)]
+        for reader, _ in waiting:
+            await reader.readuntil(b"lamp")
+        for _ in range(2):
+            asking = asyncio.create_task(at.ask())
+            await asyncio.wait([asking, asked := asyncio.create_task(at.requests.get())], return_when="FIRST_COMPLETED")
+            assert not asking.done()
+            await asked.result().admit(await at.codes.get())
+            assert await asking == "zmesh1.secret"
+        for _, writer in waiting:
+            writer.close()
+
+
+@in_loop
+async def test_nobody_there() -> None:
+    port = free_port()
+    with pytest.raises(InvitationError, match=f"port {port} of {HOST} cannot be reached"):
+        await ask_to_join((HOST,), port, "desk", print)
+
+
+@in_loop
+async def test_a_door_whose_port_is_taken_opens_on_another() -> None:
+    async with house() as at:
+        other = House()
+        assert await other.door.open(HOST, at.port) != at.port
+        await other.door.close()
+
+
+# -- which mesh gives way ----------------------------------------------------------------------------------------------
+
+
+class Desk:
+    """The pairing of a node that started at 100, in the mesh "m"."""
+
+    def __init__(self, *, is_alone: bool = True, given: tuple[tuple[str, int], ...] = ()) -> None:
+        self.ports: list[int] = []
+        self.reports: list[object] = []
+        self.pairing = Pairing(
+            greeting=Greeting("desk", "own", "m"),
+            incarnation=100,
+            given=given,
+            listen_on=(HOST, 0),
+            is_alone=lambda: is_alone,
+            invite=lambda: "zmesh1.secret",
+            update_pairing_port=self._announce,
+            report=self.reports.append,
+            least_wait_s=PATIENCE_S,
+        )
+
+    async def _announce(self, port: int) -> None:
+        self.ports.append(port)
+
+    def hears(self, *nodes: dict[str, object]) -> list[NearbyMesh]:
+        """The meshes that it offers to join, after these announcements and a minute on the virtual clock."""
+
+        async def main() -> list[NearbyMesh]:
+            for node in nodes:
+                usual = {"node_id": "lamp", "mesh": "lab", "mesh_id": "id", "hosts": ("192.0.2.1",), "port": 7650}
+                self.pairing.heard(Announcement(**usual | node))
+            await asyncio.sleep(60.0)
+            asyncio.get_running_loop().call_later(1.0, self.pairing.close)
+            return [mesh async for mesh in self.pairing.meshes()]
+
+        return direct(World(0), main())
+
+
+@pytest.mark.parametrize(
+    ("is_alone", "other", "gives_way"),
+    [
+        (True, {"is_alone": False, "incarnation": 101}, True),
+        (False, {"is_alone": False, "incarnation": 99}, False),
+        (True, {"is_alone": True, "incarnation": 99, "mesh_id": "z"}, True),
+        (True, {"is_alone": True, "incarnation": 101, "mesh_id": "a"}, False),
+        (True, {"is_alone": True, "incarnation": 100, "mesh_id": "a"}, True),
+        (True, {"is_alone": True, "incarnation": 100, "mesh_id": "z"}, False),
+    ],
+)
+def test_a_node_that_is_alone_gives_way_to_a_mesh_and_to_one_that_started_earlier(
+    is_alone: bool, other: dict[str, object], gives_way: bool
+) -> None:
+    desk = Desk(is_alone=is_alone)
+    assert (len(desk.hears(other)), len(desk.reports)) == (gives_way, gives_way)
+
+
+def test_a_mesh_is_offered_and_reported_once_with_the_last_door_that_it_opened() -> None:
+    desk = Desk()
+    (mesh,) = desk.hears({}, {"door": 1}, {"door": 2}, {"node_id": "other", "door": 2}, {"node_id": "other"})
+    assert (mesh.node_id, mesh.door, len(desk.reports)) == ("lamp", 2, 1)
+
+
+def test_announcements_of_ever_more_meshes_are_ignored() -> None:
+    nodes = [{"mesh_id": f"mesh {number}"} for number in range(pairing.MAX_MESHES + 1)]
+    assert len(Desk().hears(*nodes)) == pairing.MAX_MESHES
+
+
+def test_a_node_waits_until_all_of_its_addresses_have_refused_it() -> None:
+    async def main() -> None:
+        desk = Desk().pairing
+        waiting = asyncio.create_task(desk.refused_everywhere(["tcp://192.0.2.1:7650", "tcp://localhost:7660"]))
+        for refusal in ("tcp://192.0.2.2:7650", "tcp://127.0.0.1:7660", "tcp://192.0.2.1:7650"):
+            assert not waiting.done()
+            desk.refused_at(refusal)
+            await asyncio.sleep(1.0)
+        assert waiting.done()
+
+    direct(World(0), main())
+
+
+@in_loop
+async def test_the_mesh_at_a_given_address_is_known_by_its_door() -> None:
+    async with house() as at:
+        port = at.port - PORTS_PER_NODE
+        desk, address = Desk(given=((HOST, port),)).pairing, f"tcp://{HOST}:{port}"
+        lab = NearbyMesh("lab", "id", "lamp", (HOST,), at.port)
+        async with contextlib.aclosing(desk.meshes()) as meshes:
+            assert await anext(meshes) == lab
+        assert await desk.other_mesh_at([address]) is None, "it has not refused this node"
+        desk.refused_at(address)
+        assert await desk.other_mesh_at([address]) == (address, lab)
+
+
+@in_loop
+async def test_the_door_is_open_and_announced_only_while_somebody_waits_for_requests() -> None:
+    desk, codes = Desk(), asyncio.Queue[str]()
+    async with contextlib.aclosing(desk.pairing.requests()) as requests:
+        first = asyncio.ensure_future(anext(requests))
+        await until(lambda: desk.ports, "the door is open")
+        asking = asyncio.create_task(ask_to_join((HOST,), desk.ports[0], "guest", codes.put_nowait))
+        await (await first).admit(await codes.get())
+        assert await asking == "zmesh1.secret"
+    assert desk.ports[1:] == [0]

@@ -8,16 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.meshes import until
 from zmesh.config import NetworkConfig
 from zmesh.control.planes import KeystoreCredentials, take_identity
-from zmesh.coordinator import coordinator
-from zmesh.coordinator.coordinator import DIALLED_AT_ONCE, MAX_REMEMBERED, PeerCache
+from zmesh.coordinator.coordinator import DIALLED_AT_ONCE, LOOK_INTERVAL_S, MAX_REMEMBERED, PeerCache
 from zmesh.core.membership.messages import MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError
 from zmesh.incidents import Incident, IncidentLog
 from zmesh.model import now_ms
 from zmesh.registry.registry import Registry
+from zmesh.testing import World, direct
 
 
 def _record(name: str, *, client: bool = False) -> NodeRecord:
@@ -75,6 +74,17 @@ async def _one_life(case: Case) -> None:
     await case.peer_cache.stop()
 
 
+def _alone(case: Case, seconds: float) -> None:
+    """One life of so many seconds on the virtual clock."""
+
+    async def life() -> None:
+        case.peer_cache.start()
+        await asyncio.sleep(seconds)
+        await case.peer_cache.stop()
+
+    direct(World(0), life())
+
+
 def _address(number: int) -> str:
     return f"tcp://10.0.1.{number}:7650"
 
@@ -119,54 +129,31 @@ def test_in_a_large_mesh_the_same_ones_are_kept_and_the_file_is_not_written_agai
     assert (case.lines(), case.file.stat().st_ino) == (lines, written)
 
 
-def test_a_few_are_dialled_at_once_and_the_next_ones_when_none_of_them_answers(
-    case: Case, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.coordinator.coordinator.FIRST_WAIT_S", 0.01)
+def test_a_few_are_dialled_at_once_and_the_next_ones_when_none_of_them_answers(case: Case) -> None:
     case.credentials.claim.remember([_address(number) for number in range(1, 20)])
 
-    async def alone() -> None:
-        case.peer_cache.start()
-        await until(lambda: len(case.dialled) >= 3, "it has asked several times")
-        await case.peer_cache.stop()
-
-    asyncio.run(alone())
-    assert [len(batch) for batch in case.dialled[:3]] == [DIALLED_AT_ONCE] * 3
+    _alone(case, 70.0)
+    assert [len(batch) for batch in case.dialled] == [DIALLED_AT_ONCE] * 6, "at 0, 2, 6, 14, 30 and 62 s"
     assert len({host for batch in case.dialled[:3] for host, _ in batch}) == 19
 
 
 @pytest.mark.parametrize("has_bootstrap", [False, True])
-def test_who_finds_nobody_says_so_once_unless_it_is_said_already(
-    tmp_path: Path, has_bootstrap: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.coordinator.coordinator.FIRST_WAIT_S", 0.01)
-    monkeypatch.setattr("zmesh.coordinator.coordinator.REPORT_AFTER_S", 0.02)
+def test_who_finds_nobody_says_so_once_unless_it_is_said_already(tmp_path: Path, has_bootstrap: bool) -> None:
     case = Case(tmp_path, has_bootstrap=has_bootstrap)
     case.credentials.claim.remember([_address(1)])
 
-    async def alone() -> None:
-        case.peer_cache.start()
-        await until(lambda: len(case.dialled) >= 5, "it has asked several times")
-        await case.peer_cache.stop()
-
-    asyncio.run(alone())
+    _alone(case, 70.0)
     case.credentials.release()
     assert [notice.kind for notice in case.reports] == ([] if has_bootstrap else ["nobody_found"])
     if not has_bootstrap:
         assert "--bootstrap tcp://HOST:PORT" in case.reports[0].reason
+        assert "within 6 s" in case.reports[0].reason
         assert "1 address " in case.reports[0].reason
 
 
-def test_the_first_node_of_a_mesh_is_alone_without_a_word(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.coordinator.coordinator.FIRST_WAIT_S", 0.001)
-    monkeypatch.setattr("zmesh.coordinator.coordinator.REPORT_AFTER_S", 0.001)
+def test_the_first_node_of_a_mesh_is_alone_without_a_word(case: Case) -> None:
 
-    async def alone() -> None:
-        case.peer_cache.start()
-        await until(lambda: len(case.looks) >= 4, "it has looked several times")
-        await case.peer_cache.stop()
-
-    asyncio.run(alone())
+    _alone(case, 70.0)
     assert case.reports == []
     assert not case.file.exists()
 
@@ -215,13 +202,7 @@ def test_a_client_remembers_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.rglob("addresses")) == []
 
 
-def test_who_is_alone_looks_again_at_who_has_begun_on_its_machine(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coordinator, "LOOK_INTERVAL_S", 0.01)
+def test_who_is_alone_looks_again_at_who_has_begun_on_its_machine(case: Case) -> None:
 
-    async def main() -> None:
-        case.peer_cache.start()
-        await until(lambda: len(case.looks) > 2, "it has looked again")
-        await case.peer_cache.stop()
-        assert all(case.looks)
-
-    asyncio.run(main())
+    _alone(case, 10.5 * LOOK_INTERVAL_S)
+    assert case.looks == [True] * 11

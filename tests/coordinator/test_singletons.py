@@ -127,6 +127,17 @@ async def test_work_pauses_while_its_lease_is_not_renewed_and_then_goes_on(mesh)
 
 
 @directed
+async def test_work_survives_an_event_loop_that_stands_still(mesh):
+    work = Work(mesh)
+    await holder_and_next(mesh, work)
+    with mesh.paused("first"):
+        await asyncio.sleep(4.0)
+    await asyncio.sleep(1.0)
+    assert (work.begun, work.ended_at) == (["first"], {})
+    assert mesh.now - work.stepped_at["first"] < 2 * STEP_S
+
+
+@directed
 async def test_a_node_that_stays_cut_off_cancels_its_work_and_offers_it_again_later(mesh):
     work = Work(mesh)
     await hub_of(mesh)

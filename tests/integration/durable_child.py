@@ -137,7 +137,8 @@ WORK: dict[str, Callable[[zmesh.AgentNetwork, str], Awaitable[None]]] = {
 
 async def _main(mode: str, home: str, node_id: str, address: str, argument: str) -> None:
     attempts = 2 if mode in ("die", "blunder") else 10
-    settings = config(Path(home), node_id, bootstrap=(address,), durable_attempts=attempts)
+    preset = os.environ["ZMESH_PRESET"]
+    settings = config(Path(home), node_id, bootstrap=(address,), durable_attempts=attempts, preset=preset)
     async with zmesh.AgentNetwork(settings) as network:
         await WORK[mode](network, argument)
 

@@ -11,9 +11,8 @@ import signal
 import sqlite3
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +21,9 @@ import pytest
 import zmesh
 from tests.integration.durable_child import KILL_AT
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
-from tests.integration.test_agents import simulate
-from zmesh.messaging.durable.outbox import DurableOutbox
 from zmesh.registry.registry import Registry
-from zmesh.storage.messages import InboxTable, OutboxTable
-from zmesh.testing import Place, inspect_node
-from zmesh.wire.data import PostNote
+from zmesh.storage.messages import InboxTable
+from zmesh.testing import inspect_node
 
 ROOT = Path(__file__).parents[2]
 CHILD = Path(__file__).with_name("durable_child.py")
@@ -62,7 +58,7 @@ async def test_a_message_is_kept_and_then_handled(home: Path, loop: str) -> None
         assert handler.done == [b"to be kept"]
         assert receipt.is_delivered
         assert a.statistics().durable_stored == b.statistics().durable_kept == b.statistics().durable_handled == 1
-        await until(lambda: a.statistics().durable_handled == 0, "the sender counts what it has stored alone")
+        assert a.statistics().durable_handled == 0, "the sender counts what it has stored alone"
 
 
 @in_loop
@@ -247,27 +243,6 @@ async def test_a_dead_letter_can_be_given_to_another_agent(home: Path) -> None:
         assert (message.from_agent, message.sender_node) == (9, "b"), "the one that could not handle it"
 
 
-@pytest.mark.parametrize("is_at_work", [False, True])
-def test_a_handler_that_shows_no_sign_of_work_is_given_up(is_at_work: bool) -> None:
-    began = 0
-
-    async def handle(message: zmesh.AgentMessage) -> None:
-        nonlocal began
-        began += 1
-        for _ in range(10 if is_at_work else 1 if began > 1 else 1000):
-            await asyncio.sleep(0.1)
-            if is_at_work:
-                await message.progress()
-
-    async def main(place: Place) -> None:
-        async with zmesh.AgentNetwork(replace(place.network.config, durable_silence_s=0.4), place.planes) as network:
-            await network.register_agent(9, handler=handle)
-            await (await (await network.register_agent(7)).send(9, b"x", durable=True)).handled(PATIENCE_S)
-
-    simulate(main)
-    assert began == (1 if is_at_work else 2)
-
-
 @in_loop
 async def test_a_ttl_ends_what_waits_for_an_agent(home: Path) -> None:
     async with Mesh(home) as mesh:
@@ -398,6 +373,7 @@ class Child:
     def __init__(self, mode: str, home: Path, by: zmesh.AgentNetwork, argument: object, *, kill_at: str = "") -> None:
         command = [sys.executable, str(CHILD), mode, str(home), mode, by.info().addresses[0], str(argument)]
         environment = os.environ | {"PYTHONPATH": str(ROOT)} | ({KILL_AT: kill_at} if kill_at else {})
+        environment["ZMESH_PRESET"] = by.config.preset
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
         self.printed: list[int] = []
 
@@ -443,6 +419,7 @@ def noted(database: Path) -> list[int]:
         return [number for (number,) in connection.execute("SELECT number FROM numbers ORDER BY rowid")]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_receiver_that_is_killed_again_and_again_does_everything_once(home: Path, tmp_path: Path) -> None:
     database, count, chance = tmp_path / "numbers.sqlite", 400, random.Random(1)
@@ -466,6 +443,7 @@ async def _send_all(agent: zmesh.Agent, count: int) -> None:
         await agent.send(9, b"%d" % number, durable=True)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_messages_of_a_killed_sender_are_delivered_by_its_next_process(home: Path, tmp_path: Path) -> None:
     database, said, first = tmp_path / "numbers.sqlite", list[int](), 0
@@ -500,6 +478,7 @@ async def work_that_is_not_kept(home: Path) -> AsyncIterator[tuple[Mesh, zmesh.A
         yield mesh, c, nine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["the agent is closed", "its node leaves"])
 @in_loop
 async def test_work_for_a_capability_goes_to_another_agent_if_the_one_chosen_is_lost(home: Path, how: str) -> None:
@@ -512,65 +491,3 @@ async def test_work_for_a_capability_goes_to_another_agent_if_the_one_chosen_is_
         await (nine.close() if how == "the agent is closed" else c.leave_network())
         await receipt.handled(PATIENCE_S)
         assert handler.done == [b"0", b"1", b"2", b"3"]
-
-
-@in_loop
-async def test_the_next_process_of_the_sender_knows_what_its_work_was_for(home: Path) -> None:
-    async with work_that_is_not_kept(home) as (mesh, c, _):
-        handler = Handler()
-        await c.leave_network()
-        await mesh.nodes[0].leave_network()
-        a = await mesh.node("a")
-        await a.register_agent(8, ["sum"], handler=handler)
-        await until(lambda: len(handler.done) == 3, "another agent has done it")
-        assert handler.done == [b"0", b"1", b"2"]
-
-
-@in_loop
-async def test_work_that_is_being_given_to_another_agent_is_not_lost_if_the_first_is_back_meanwhile(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first one's node may let go of it only when the sender has stored it for the other agent."""
-    handler, stores, questions = Handler(), list[Callable[[], None]](), list[PostNote]()
-    append, receive_note = OutboxTable.append, DurableOutbox.receive_note
-
-    def append_later(self: OutboxTable, *arguments: Any) -> None:
-        stores.append(lambda: append(self, *arguments))
-
-    def note_questions(self: DurableOutbox, node_id: str, note: PostNote) -> None:
-        questions.extend([note] if note.asked else [])
-        receive_note(self, node_id, note)
-
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        nine = await b.register_agent(9, ["sum"])  # it does not read
-        await a.registry.wait_for_agent(9, PATIENCE_S)
-        receipt = await (await a.register_agent(7)).send(zmesh.Capability("sum"), b"1", durable=True)
-        await receipt.delivered(PATIENCE_S)
-        await a.register_agent(8, ["sum"], handler=handler)
-        monkeypatch.setattr(OutboxTable, "append", append_later)
-        monkeypatch.setattr(DurableOutbox, "receive_note", note_questions)
-        await nine.close()
-        await until(lambda: stores, "it is to be stored for the other agent")
-        await b.register_agent(9, ["sum"])
-        await until(lambda: len(questions) >= 2, "node b asks again whether it shall still do it")
-        for store in stores:
-            store()
-        await receipt.handled(PATIENCE_S)
-        assert handler.done == [b"1"]
-
-
-@in_loop
-async def test_a_node_lets_go_of_work_that_others_have_done_for_an_agent_that_was_closed(home: Path) -> None:
-    """Programs may open and close an agent for each job: their node's disk must not fill."""
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        nine = await b.register_agent(9, ["sum"])  # it does not read
-        await a.registry.wait_for_agent(9, PATIENCE_S)
-        receipt = await (await a.register_agent(7)).send(zmesh.Capability("sum"), b"1", durable=True)
-        await receipt.delivered(PATIENCE_S)
-        await a.register_agent(8, ["sum"], handler=Handler())
-        assert b.statistics().durable_inbox_bytes
-        await nine.close()
-        await receipt.handled(PATIENCE_S)
-        await until(lambda: not b.statistics().durable_inbox_bytes, "its node has let go of it")

@@ -13,8 +13,6 @@ import pytest
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
 from tests.integration.test_durable import Child, Handler, noted
-from zmesh.core import durable
-from zmesh.messaging.durable import inbox as durable_inbox
 from zmesh.messaging.durable.inbox import DurableInbox, InboxUpdates
 from zmesh.messaging.durable.messages import DurableMessages
 from zmesh.messaging.durable.outbox import DurableOutbox
@@ -72,6 +70,7 @@ async def test_a_process_that_dies_after_its_effect_has_it_once(home: Path, tmp_
     assert noted(database) == [1]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_once_it_has_it_again_and_a_message_that_always_kills_is_a_dead_letter(
     home: Path, tmp_path: Path
@@ -207,6 +206,7 @@ async def test_a_dead_letter_that_could_not_be_written_is_written_before_what_fo
     assert await _letters_after_a_failure(home, monkeypatch) == [len(b"bad")]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_that_order_the_message_is_gone(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     deleted = InboxUpdates.deleted
@@ -214,7 +214,7 @@ async def test_without_that_order_the_message_is_gone(home: Path, monkeypatch: p
     assert await _letters_after_a_failure(home, monkeypatch) == []
 
 
-async def _restart_while_the_journal_is_in_use(home: Path, handler: Handler) -> None:
+async def _restart_while_the_journal_is_in_use(home: Path, handler: Handler, patience_s: float = PATIENCE_S) -> None:
     async with Mesh(home) as mesh:
         await (await (await mesh.node("a")).register_agent(7)).send(9, b"x", durable=True)
     held = Journal(journal_of(home, "a"), MESSAGES_FILE)
@@ -228,16 +228,18 @@ async def _restart_while_the_journal_is_in_use(home: Path, handler: Handler) -> 
                 True,
             )
             held.close()
-            await until(lambda: handler.done == [b"x"], "what the journal holds is sent", patience_s=PATIENCE_S)
+            await until(lambda: handler.done == [b"x"], "what the journal holds is sent", patience_s)
     finally:
         held.close()
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_journal_in_use_at_the_start_is_opened_once_it_is_free(home: Path) -> None:
     await _restart_while_the_journal_is_in_use(home, Handler())
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_trying_again_its_messages_wait(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[DurableMessages] = []
@@ -247,9 +249,8 @@ async def test_without_trying_again_its_messages_wait(home: Path, monkeypatch: p
 
     monkeypatch.setattr(DurableMessages, "keep_opening", give_up)
     handler = Handler()
-    monkeypatch.setattr("tests.integration.test_durable_failures.PATIENCE_S", 0.3)
     with pytest.raises(AssertionError, match="in vain until what the journal holds is sent"):
-        await _restart_while_the_journal_is_in_use(home, handler)
+        await _restart_while_the_journal_is_in_use(home, handler, patience_s=0.3)
     assert len(tried) == 1
     assert handler.done == []
 
@@ -298,6 +299,7 @@ async def test_messages_that_wait_at_the_sender_survive_it(home: Path) -> None:
         assert [message.payload for message in found] == [b"%d" % number + bytes(SIZE) for number in range(COUNT)]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_that_rule_the_inbox_grows(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DurableMessages, "has_room", lambda self, post: True)
@@ -307,45 +309,3 @@ async def test_without_that_rule_the_inbox_grows(home: Path, monkeypatch: pytest
         for number in range(COUNT):
             await seven.send(9, b"%d" % number + bytes(SIZE), durable=True)
         await until(lambda: inbox_of(b).held_bytes > LIMIT, "it is beyond its limit")
-
-
-# -- starting again with a backlog -------------------------------------------------------------------------------------
-
-BACKLOG, COUNTED = 400, 10
-
-
-async def _commits_for_a_backlog(home: Path, monkeypatch: pytest.MonkeyPatch, counted: int) -> int:
-    """How many commits a process takes for what the one before has left it."""
-    monkeypatch.setattr(durable, "COUNTED_AT_START", counted)
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        seven, _ = await agents(a, b)
-        for number in range(BACKLOG):
-            await seven.send(9, b"%d" % number, durable=True)
-        await until(lambda: b.statistics().durable_kept == BACKLOG, "all are kept")
-    handler = Handler()
-    async with Mesh(home) as mesh:
-        b = await mesh.node("b")
-        journal = inbox_of(b).table.journal
-        before = journal.commits
-        await b.register_agent(9, handler=handler)
-        await until(lambda: len(handler.done) == BACKLOG, "all are handled")
-        assert handler.done == [b"%d" % number for number in range(BACKLOG)]
-        return journal.commits - before
-
-
-@in_loop
-async def test_only_the_first_of_a_backlog_take_a_commit_each(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await _commits_for_a_backlog(home, monkeypatch, COUNTED) < BACKLOG // 2
-
-
-@in_loop
-async def test_without_that_rule_all_do(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await _commits_for_a_backlog(home, monkeypatch, 2 * BACKLOG) >= BACKLOG
-
-
-@in_loop
-async def test_where_deletions_are_late_each_is_counted_first(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a message that kills its process could be beyond those that are counted at the next start."""
-    monkeypatch.setattr(durable_inbox, "MAX_UNCOMMITTED", 0)
-    assert await _commits_for_a_backlog(home, monkeypatch, COUNTED) >= BACKLOG

@@ -23,6 +23,8 @@ from tests.integration.proxy import DATA, PORTS, Proxy
 from tests.integration.test_durable import Child, Handler, child, noted
 from zmesh.testing import inspect_node
 
+pytestmark = pytest.mark.slow
+
 LIVES = (1, 5)  # the commit of each life in which its process ends
 AGAIN_S = 120.0  # what was in hand when its process ended is handed out again later each time
 
@@ -135,7 +137,7 @@ async def test_both_killed_when_one_is_at_a_step_of_a_commit(home: Path, tmp_pat
 async def test_stopped_until_it_is_taken_for_dead(home: Path, tmp_path: Path, victim: str) -> None:
     numbers = Numbers(tmp_path / "numbers.sqlite")
     async with Mesh(home) as mesh:
-        a = await mesh.node("a")
+        a = await mesh.node("a", preset="lan")
         async with (
             child("receive", home, a, numbers.database) as receiver,
             child("send", home, a, numbers.first()) as sender,
@@ -180,10 +182,11 @@ class Line:
 
 
 @asynccontextmanager
-async def line(home: Path) -> AsyncIterator[tuple[Line, zmesh.Agent]]:
+async def line(home: Path, **settings: str) -> AsyncIterator[tuple[Line, zmesh.Agent]]:
     """A line on which ten messages have come through."""
     async with Mesh(home) as mesh, Proxy(1) as to_sender, Proxy(2) as to_receiver:
-        a, b = await mesh.node("a", **to_sender.settings), await mesh.node("b", **to_receiver.settings)
+        a = await mesh.node("a", **to_sender.settings, **settings)
+        b = await mesh.node("b", **to_receiver.settings, **settings)
         found = Line((to_sender, to_receiver), (a, b))
         seven, _ = await agents(a, b, b_handler=found.handler)
         await found.send(seven, 10)
@@ -194,7 +197,7 @@ async def line(home: Path) -> AsyncIterator[tuple[Line, zmesh.Agent]]:
 @pytest.mark.parametrize("ways", ["to the receiver", "to the sender", "both"])
 @in_loop
 async def test_a_partition_until_it_is_noticed(home: Path, ways: str) -> None:
-    async with line(home) as (found, seven):
+    async with line(home, preset="lan") as (found, seven):
         proxies = {
             "to the receiver": [found.to_receiver],
             "to the sender": [found.to_sender],
@@ -279,6 +282,7 @@ async def _send_without_end(agent: zmesh.Agent) -> None:
         await (await agent.send(9, bytes(100_000), durable=True)).delivered(PATIENCE_S)
 
 
+@pytest.mark.system
 @in_loop
 async def test_a_sender_whose_disk_is_full_says_so_and_goes_on(home: Path) -> None:
     handler = Handler()
@@ -294,6 +298,7 @@ async def test_a_sender_whose_disk_is_full_says_so_and_goes_on(home: Path) -> No
         assert handler.done[-1] == last
 
 
+@pytest.mark.system
 @in_loop
 async def test_a_receiver_whose_disk_is_full_takes_them_when_there_is_space(home: Path) -> None:
     handler = Handler()  # the limit is one message, so that none is taken if what could not be stored counts

@@ -14,6 +14,9 @@ from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh.coordinator.keyed import KeyedAgents
 from zmesh.state.strong.store import StrongValue
 
+# A free slot is first used after 30 % of ``dead_after_s``, which is 9 s with the patient preset.
+QUICK = zmesh.Timings(least_wait_s=30.0)
+
 
 class Account:
     """Keeps a balance in its strong value, and in memory."""
@@ -43,7 +46,7 @@ async def accounts_on(*nodes: zmesh.AgentNetwork) -> list[KeyedAgents]:
 async def test_they_start_on_demand_and_move_with_their_state_when_nodes_come_and_go(home: Path) -> None:
     keys = [f"k{number}" for number in range(8)]
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(timings=QUICK)
         (accounts,) = await accounts_on(a)
         answers = await asyncio.gather(*(accounts.request(key, b"1", timeout_s=PATIENCE_S) for key in keys))
         assert {answer.payload for answer in answers} == {b"1"}
@@ -53,7 +56,7 @@ async def test_they_start_on_demand_and_move_with_their_state_when_nodes_come_an
         answers = await asyncio.gather(*(others.request(key, b"1", timeout_s=PATIENCE_S) for key in keys))
         assert {answer.payload for answer in answers} == {b"2"}
         assert accounts.running + others.running == len(keys)
-        c = await mesh.node("c")
+        c = await mesh.node("c", timings=QUICK)
         client = await c.coordinator.keyed("account")
         assert not await a.drain(PATIENCE_S)
         answers = await asyncio.gather(*(client.request(key, b"1", timeout_s=PATIENCE_S) for key in keys))
@@ -66,7 +69,7 @@ async def test_they_start_on_demand_and_move_with_their_state_when_nodes_come_an
 async def test_one_that_has_moved_can_write_no_other_keys_with_its_fence(home: Path) -> None:
     states: list[StrongValue] = []
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(timings=QUICK)
 
         class Order:
             def __init__(self, key: str, state: StrongValue) -> None:
@@ -87,11 +90,12 @@ async def test_one_that_has_moved_can_write_no_other_keys_with_its_fence(home: P
         assert await b.state.strong("stock").get() == b"8"
 
 
+@pytest.mark.slow
 @in_loop
 async def test_one_that_is_not_used_is_put_to_rest(home: Path) -> None:
     Account.stopped.clear()
     async with Mesh(home) as mesh:
-        a = await mesh.node("a")
+        a = await mesh.node("a", timings=QUICK)
         accounts = await a.coordinator.keyed("account", Account, idle_s=0.2)
         assert (await accounts.request("alice", b"5")).payload == b"5"
         await until(lambda: not accounts.running, "it rests")
@@ -109,7 +113,7 @@ class Text:
 @in_loop
 async def test_bad_use_is_told(home: Path) -> None:
     async with Mesh(home) as mesh:
-        a = await mesh.node("a")
+        a = await mesh.node("a", timings=QUICK)
         accounts = await a.coordinator.keyed("nobody")
         with pytest.raises(zmesh.RequestTimeout, match="no node that offers 'nobody'"):
             await accounts.request("x", timeout_s=0.1)

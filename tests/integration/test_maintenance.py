@@ -8,18 +8,12 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, in_loop, node_of, read, until
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, config, in_loop, read, until
 from zmesh import Capability, NodeStatus
 from zmesh import RegistryEventKind as Kind
 from zmesh.registry.registry import WHY_IDLE
-from zmesh.wire.data import AskDrain
 
 WORK = Capability("work")
-
-
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
 
 
 async def who_works(asker: zmesh.Agent, times: int = 6) -> set[int]:
@@ -111,7 +105,7 @@ async def test_maintenance_is_told_once_and_who_comes_later_knows_of_it(home: Pa
         ):
             a.set_maintenance(is_on)
             await everywhere(status, "a", a, b)
-        c = zmesh.AgentNetwork(zmesh.NetworkConfig(home=home, node_id="c", listen="tcp://127.0.0.1:0", mdns=False))
+        c = zmesh.AgentNetwork(config(home, "c"))
         async with c:
             await until(lambda: len(c.registry.nodes()) == 3, "c knows the mesh")
             await everywhere(NodeStatus.MAINTENANCE, "a", c)
@@ -271,15 +265,3 @@ async def test_a_node_can_have_another_one_drained_and_put_back_into_service(hom
         await everywhere(NodeStatus.ACTIVE, "b", a)
         with pytest.raises(zmesh.UsageError, match="no node 'c'"):
             await a.drain(node_id="c")
-
-
-@in_loop
-async def test_who_drains_a_node_that_does_not_answer_learns_that_it_may_still_happen(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.coordinator.coordinator.ANSWER_S", 0.01)
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        node_of(b).plane.dispatcher.register_note(AskDrain, lambda outbox, note: None)
-        with pytest.raises(zmesh.RequestTimeout, match="'zmesh drain b --end' puts it back"):
-            await a.drain(0.01, node_id="b")

@@ -238,7 +238,7 @@ async def test_where_nobody_is_left_the_receipt_says_so(home: Path) -> None:
 @in_loop
 async def test_messages_of_a_killed_member_go_to_another(home: Path) -> None:
     async with Mesh(home) as mesh:
-        members, a = Members(), await mesh.node("a", preset="local")
+        members, a = Members(), await mesh.node("a")
         async with worker_process(home, a, "hold") as process:
             await members_known(a, 1)
             publisher = await a.register_agent(9)

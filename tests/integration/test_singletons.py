@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -13,7 +12,6 @@ import pytest
 import zmesh
 from tests.integration.etcds import Etcd, need_etcd
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.coordinator.singletons import LOOK_S, TRUST_S
 from zmesh.state.strong.store import Lock
 
 
@@ -24,16 +22,10 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
         yield one
 
 
-@pytest.fixture(scope="module", params=["mesh", "etcd"])
+@pytest.fixture(scope="module", params=["mesh", pytest.param("etcd", marks=pytest.mark.system)])
 def strong(request: pytest.FixtureRequest) -> str | None:
     """``NetworkConfig.strong``: each test runs on either store."""
     return None if request.param == "mesh" else request.getfixturevalue("etcd").address
-
-
-@pytest.fixture
-def _patient_holder(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node does not give up its work when the store is slow to renew its lease."""
-    monkeypatch.setattr("zmesh.coordinator.singletons.PATIENCE", int(PATIENCE_S / LOOK_S))
 
 
 class Shift:
@@ -60,7 +52,6 @@ class Shift:
         return [name for name, _ in self.terms]
 
 
-@pytest.mark.usefixtures("_patient_holder")
 @in_loop
 async def test_one_node_works_and_the_next_when_it_stops_is_drained_or_leaves(home: Path, strong: str | None) -> None:
     shift = Shift()
@@ -86,21 +77,6 @@ async def test_one_node_works_and_the_next_when_it_stops_is_drained_or_leaves(ho
 
 
 @in_loop
-async def test_work_survives_an_event_loop_that_stands_still(home: Path) -> None:
-    shift = Shift()
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        for name, node in (("a", a), ("b", b)):
-            await node.coordinator.singleton("scheduler", shift.on(name))
-        await until(lambda: shift.names == ["a"], "a has begun")
-        renewed = asyncio.Event()
-        time.sleep(2 * TRUST_S)  # noqa: ASYNC251  # nothing of this process happens meanwhile
-        asyncio.get_running_loop().call_later(3 * TRUST_S, renewed.set)
-        await renewed.wait()
-        assert shift.names == ["a"]
-
-
-@in_loop
 @pytest.mark.parametrize("failure", [ValueError("no such printer"), asyncio.CancelledError()])
 async def test_work_that_fails_begins_again_elsewhere_and_that_is_reported(home: Path, failure: BaseException) -> None:
     begun: Counter[str] = Counter()
@@ -116,8 +92,8 @@ async def test_work_that_fails_begins_again_elsewhere_and_that_is_reported(home:
 
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        await a.coordinator.singleton("printing", fail, ttl_s=5.0)
-        await b.coordinator.singleton("printing", work, ttl_s=5.0)
+        await a.coordinator.singleton("printing", fail)
+        await b.coordinator.singleton("printing", work)
         both_offer.set()
         await until(lambda: begun["b"], "the other node has begun")
         async for incident in a.incidents():
@@ -199,7 +175,6 @@ async def test_who_may_not_offer_work_or_agents_is_told_so_each_time(
     assert "cannot be offered" not in caplog.text  # the exception has said it
 
 
-@pytest.mark.usefixtures("_patient_holder")
 @in_loop
 async def test_periodic_work_runs_once_in_the_mesh_and_goes_on_elsewhere(home: Path, strong: str | None) -> None:
     runs: list[str] = []
@@ -212,7 +187,9 @@ async def test_periodic_work_runs_once_in_the_mesh_and_goes_on_elsewhere(home: P
 
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(strong=strong)
-        first, _ = [await node.coordinator.every(0.1, on(name)) for name, node in (("a", a), ("b", b))]
+        first, _ = [
+            await node.coordinator.every(0.1, on(name), ttl_s=2 * PATIENCE_S) for name, node in (("a", a), ("b", b))
+        ]
         await until(lambda: len(runs) >= 3, "it runs again and again")
         assert set(runs) == {"a"}
         await first.stop()

@@ -15,7 +15,7 @@ import inspect
 from zmesh import AgentNetwork
 from zmesh.testing import Simulation, direct, inspect_node
 
-LONGEST_S = 300.0  # simulated; a test that waits in vain fails then
+LONGEST_S = 60.0  # simulated; a test that waits in vain fails then
 
 
 class DirectedNode:

@@ -150,6 +150,7 @@ def test_members_that_are_away_get_their_copies_when_they_are_back() -> None:
     assert set(work.done.values()) == {1}
 
 
+@pytest.mark.slow
 def test_without_the_members_in_the_journal_they_would_be_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MemberTable, "store", lambda *_: None)
     with pytest.raises(LivenessFailure):
@@ -174,24 +175,28 @@ def with_slow_handlers(to: zmesh.Capability | None) -> Work:
     return work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("to", [None, zmesh.Capability("work")], ids=["queue", "capability"])
 def test_what_a_dead_node_has_stored_is_done_by_others_and_not_again(to: zmesh.Capability | None) -> None:
     work = run(with_slow_handlers(to), lose_a_worker_for_a_while)
     assert [work.times(job) for job in range(30)] == [1] * 30
 
 
+@pytest.mark.slow
 def test_it_would_wait_for_the_dead_node_if_its_sender_did_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Recipients, "shares_work", lambda *_: False)
     with pytest.raises(LivenessFailure, match="others do what it had stored"):
         run(with_slow_handlers(None), lose_a_worker_for_a_while)
 
 
+@pytest.mark.slow
 def test_it_would_be_done_again_if_a_node_that_is_back_did_not_ask(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DurableReceiver, "suspend", lambda *_: False)
     work = run(with_slow_handlers(None), lose_a_worker_for_a_while)
     assert max(work.times(job) for job in range(30)) == 2
 
 
+@pytest.mark.slow
 def test_who_is_cut_off_does_little_that_others_do_too() -> None:
     """It has no more in advance than it does in a second."""
 
@@ -208,7 +213,7 @@ def test_who_is_cut_off_does_little_that_others_do_too() -> None:
     assert sum(work.times(job) - 1 for job in range(300)) < 20
 
 
-@pytest.mark.parametrize("is_done", [True, False])
+@pytest.mark.parametrize("is_done", [pytest.param(True, marks=pytest.mark.slow), False])
 def test_what_was_taken_from_a_node_that_was_cut_off_is_told_as_it_ended(is_done: bool) -> None:
     """A job at which every handler has failed is a dead letter, whatever the node believes that had it first."""
     receipts: list[zmesh.Receipt] = []
@@ -258,6 +263,7 @@ def test_what_was_taken_from_a_node_that_was_cut_off_is_told_as_it_ended(is_done
     assert is_done or all(account.state != "handled" for account in accounts)
 
 
+@pytest.mark.slow
 def test_a_member_that_comes_late_takes_its_part_of_what_waits() -> None:
     async def scenario(work: Work) -> None:
         work.simulation.kill("w12", "w13")
@@ -281,6 +287,7 @@ STORM = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_every_job_takes_effect_once_in_a_storm(seed: int) -> None:
     """Handlers share what ``zmesh.once`` would have written down: a set that outlives their processes."""

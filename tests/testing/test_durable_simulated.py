@@ -67,12 +67,14 @@ def run(seed: int) -> tuple[Work, str]:
         simulation.close()
 
 
+@pytest.mark.slow
 def test_what_was_stored_is_done_whatever_fails() -> None:
     works = [run(seed)[0] for seed in range(3)]
     assert all(work.stored for work in works)
     assert any("simulated disk" in str(error) for work in works for error in work.errors)
 
 
+@pytest.mark.slow
 def test_without_syncs_a_power_off_loses_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DiskFile, "sync", lambda file: None)
     with pytest.raises(LivenessFailure, match="all that was stored is done"):

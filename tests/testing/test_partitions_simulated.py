@@ -170,6 +170,7 @@ def test_a_node_that_starts_in_a_minority_is_refused_soon() -> None:
     assert refused_after_s() < 2.0
 
 
+@pytest.mark.slow
 def test_unless_it_can_ask_others_who_has_the_strong_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     def say_nobody(message: StrongMessage) -> bytes:
         is_answer = isinstance(message, NotLeader) and message.ticket == service.FOUNDING
@@ -225,6 +226,7 @@ def test_halves_that_have_forgotten_each_other_find_each_other(monkeypatch: pyte
     assert whole_again_after_s(monkeypatch) < 2 * SAVE_INTERVAL_S
 
 
+@pytest.mark.slow
 def test_without_a_look_at_earlier_addresses_they_never_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(coordinator, "MAX_REMEMBERED", 0)
     with pytest.raises(LivenessFailure):

@@ -30,16 +30,15 @@ from zmesh.testing.simulation import CoroutineProcess
 STEP_S = 0.01
 TTL_S = 10.0
 INTERVAL_S = 10.0
-SEEDS = 3  # `make soak` runs as many as one likes
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
-def test_there_are_never_two_at_work_and_it_goes_on_after_every_fault(seed: int) -> None:
-    outcome = run_trial(draw_scenario(WorkSubject.settings, seed), WorkSubject)
+def test_there_are_never_two_at_work_and_it_goes_on_after_every_fault() -> None:
+    outcome = run_trial(draw_scenario(WorkSubject.settings, 0), WorkSubject)  # `make soak` runs more seeds
     assert not outcome.is_failure, outcome.failure
 
 
-@pytest.mark.parametrize("seed", [0, 900144])  # in the last, a lost lease is replaced before the table shows it
+# In the last, a lost lease is replaced before the table shows it.
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.slow), 900144])
 def test_nor_two_agents_for_a_key_and_no_payment_is_lost(seed: int) -> None:
     outcome = run_trial(draw_scenario(KeyedSubject.settings, seed), KeyedSubject)
     assert not outcome.is_failure, outcome.failure
@@ -135,6 +134,7 @@ async def unguarded(work: Awaitable[None], _term: Lock) -> None:
     await work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offer", [offer_singleton, offer_agent])
 @pytest.mark.parametrize("rule", ["a lease is not trusted for long", "each step needs it", "the next one waits"])
 def test_without_any_of_its_rules_two_are_at_work(offer: Offer, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,6 +217,7 @@ def steps_over_long_lines(preset: PresetName) -> int:
     return len(steps)
 
 
+@pytest.mark.slow
 def test_work_goes_on_over_long_lines_with_their_preset() -> None:
     assert steps_over_long_lines("wan") >= 999
     assert steps_over_long_lines("lan") < 500
@@ -472,6 +473,7 @@ def test_a_node_that_returns_takes_no_work_from_one_that_it_still_takes_for_dead
     assert (mesh.holders, mesh.has_dropped_agents("steady")) == (["back", "steady"], False)
 
 
+@pytest.mark.slow
 def test_it_would_if_it_trusted_its_view_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Partitions, "knows_the_dead", lambda _self: True)
     mesh = play(return_to_the_store_first)
@@ -515,6 +517,7 @@ def test_work_moves_away_from_a_node_that_a_new_policy_forbids_to_do_it(caplog: 
     assert caplog.text.count("scheduler cannot be offered now: the policy of the mesh does not let first lock") == 1
 
 
+@pytest.mark.slow
 def test_it_would_stay_if_its_leases_were_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StrongGuard, "renewable", lambda _self, _node_id, message: message)
     with pytest.raises(LivenessFailure):

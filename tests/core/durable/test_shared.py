@@ -144,3 +144,93 @@ def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, r
     parts = list(parts_in(first, first + more, ranges))
     numbers = [(number, is_in) for begin, end, is_in in parts for number in range(begin, end + 1)]
     assert numbers == [(number, number in wanted) for number in range(first, first + more + 1)]
+
+
+# -- borders, and what comes late --------------------------------------------------------------------------------------
+
+
+def test_a_late_note_takes_back_nothing_that_has_ended() -> None:
+    work = SharedWork()
+    work.stored(run(1, 8), "b")
+    assert work.ended(AGENT, 1, 6) == work.ended(AGENT, 1, 3) == []
+    assert (work.first_left(run(1, 8)), work.beyond(AGENT, 1, 7)) == (7, [run(1, 8)])
+    work.remove(run(1, 8))
+    assert (work.first_left(run(1, 8)), run(1, 8) in work, dict(work.ahead)) == (1, False, {})
+
+
+def test_an_absence_counts_anew_for_an_agent_that_had_no_work_meanwhile() -> None:
+    absences = AbsenceTracker(silent_s=1.0)
+    for agent in (1, 2):
+        assert not absences.must_reassign(0.0, agent, Reachability.ABSENT)
+    absences.keep([1])
+    assert [absences.must_reassign(1.0, agent, Reachability.ABSENT) for agent in (1, 2)] == [True, False]
+
+
+def test_ranges_that_touch_are_joined() -> None:
+    assert ranges_of([run(3, 4), run(1, 2), run(6, 9), run(7, 7)]) == [(1, 4), (6, 9)]
+
+
+@pytest.mark.parametrize("end", ["lost", "withdrawn"])
+def test_what_is_no_longer_out_does_not_count_against_the_limit_of_its_agent(end: str) -> None:
+    machine = DurableSender()
+    machine.place(0.0, AGENT, "b")
+    machine.limit(0.0, AGENT, 2)
+    machine.append(0.0, [(run(1, 2), 10, None), (run(3, 4), 10, None)])
+    effects = machine.lost(0.0, "b") if end == "lost" else machine.withdraw(0.0, run(1, 2))
+    assert effects == (SendPost("b", (run(1, 2) if end == "lost" else run(3, 4),), (0,)),)
+
+
+def test_a_sender_knows_what_is_out_and_whether_all_has_left() -> None:
+    machine = DurableSender()
+    machine.append(0.0, [(run(2, 3), 10, None)])
+    assert (machine.has_left(AGENT), machine.is_out(AGENT, 1, 2)) == (False, False)
+    machine.place(0.0, AGENT, "b")
+    assert [machine.is_out(AGENT, 1, number) for number in range(1, 5)] == [False, True, True, False]
+    assert not machine.has_left(AGENT)
+    machine.kept(0.0, "b", [(AGENT, 1, 3)])
+    assert machine.has_left(AGENT)
+
+
+def test_nothing_that_was_stored_before_a_restart_is_fresh() -> None:
+    machine = DurableSender()
+    machine.restore(0.0, [(run(1, 1), 10, None)], {})
+    machine.append(0.0, [(run(2, 2), 10, None)])
+    assert (machine.is_fresh(run(1, 1)), machine.is_fresh(run(2, 2))) == (False, True)
+
+
+def test_a_sender_speaks_of_messages_up_to_its_last_one_and_of_no_later_ones() -> None:
+    machine = DurableReceiver(random.Random(1))
+    machine.restore(0.0, {STREAM: 2}, [InboxRun(STREAM, number, number, number) for number in (1, 2)])
+    assert moved(machine.share(0.0, STREAM, 1, [], always)) == [(1, 1)]
+
+
+def test_the_rest_of_a_run_whose_handler_fails_is_cut_too(machine: DurableReceiver) -> None:
+    (handing_out,) = machine.serve(0.0, AGENT, 1)
+    machine.share(1.0, STREAM, 10, [(4, 10)], always)
+    assert machine.last_ended(STREAM) == 0
+    assert moved(machine.failed(2.0, handing_out.run, "not now")) == [(1, 1), (2, 3)]
+
+
+def test_what_is_left_of_a_run_keeps_its_expiry_and_is_counted_first() -> None:
+    machine = DurableReceiver(random.Random(1))
+    machine.restore(0.0, {STREAM: 5}, [InboxRun(STREAM, 1, 5, 5, expires_at=9.0)])
+    machine.share(0.0, STREAM, 5, [(2, 2), (4, 4)], always)
+    (handing_out,) = machine.serve(0.0, AGENT, 1)
+    assert (handing_out.run.first, handing_out.must_count_first) == (2, True)
+    assert machine.handle_timeout(9.0) == (DeleteMessages((InboxRun(STREAM, 4, 4, 5, 9.0),), Cause.EXPIRED),)
+
+
+def test_a_second_suspension_lasts_its_whole_time(machine: DurableReceiver) -> None:
+    for now in (0.0, 5.0):
+        machine.suspend(now, STREAM, 10.0)
+    machine.serve(5.0, AGENT, 1)
+    assert (machine.handle_timeout(10.0), handed_out(machine.handle_timeout(15.0))) == ((), [(1, 5)])
+
+
+def test_a_stream_is_suspended_while_a_handler_has_its_last_run_and_not_when_it_is_empty() -> None:
+    machine = DurableReceiver(random.Random(1))
+    machine.restore(0.0, {STREAM: 5}, [InboxRun(STREAM, 1, 5, 5)])
+    (handing_out,) = machine.serve(0.0, AGENT, 1)
+    assert machine.suspend(0.0, STREAM, 10.0)
+    machine.handled(0.0, handing_out.run, 5)
+    assert not machine.suspend(0.0, STREAM, 10.0)

@@ -33,7 +33,7 @@ def failure_of(seed: int, sender: type[SenderProcess], receiver: type[ReceiverPr
     return run_trial(draw_scenario(settings, seed), subject).failure
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(4))  # `make soak` runs more
 def test_everything_accepted_is_handled_or_given_up(seed: int) -> None:
     assert_holds(DurableSubject, seed)
 
@@ -152,6 +152,7 @@ LOST = f"{UNENDED}|and not stored"
 AGAIN = "impossible_kept"  # a number was given twice: the receiver has more of the stream than its sender knows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sender", "receiver", "fault", "complaint"),
     [
@@ -187,6 +188,7 @@ def crash_often(seed: int, sender: type[SenderProcess]) -> str:
     return run_trial(draw_scenario(settings, seed), subject).failure
 
 
+@pytest.mark.slow
 def test_what_a_killed_process_left_unsynced_is_synced_before_anybody_acts_on_it() -> None:
     assert [failure for seed in range(5) if (failure := crash_often(seed, SenderProcess))] == []
     seeds = (9, *range(SEEDS))  # one that finds it comes first
@@ -215,6 +217,7 @@ FAULTS = {
 SEEDS_EACH = 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
 def test_each_fault_by_itself(name: str) -> None:
     settings = replace(DurableSubject.settings, draws=(FAULTS[name],))

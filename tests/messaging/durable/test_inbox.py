@@ -9,7 +9,8 @@ import zmesh
 from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers, work_at_b
 from tests.testing.directed import directed
-from zmesh.messaging.durable.inbox import MESSAGE_BYTES
+from zmesh.core.durable import COUNTED_AT_START
+from zmesh.messaging.durable.inbox import MAX_UNCOMMITTED, MESSAGE_BYTES
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.wire.data import MAX_POSTED, PostNote, SharesNote
 
@@ -62,6 +63,18 @@ async def test_a_node_whose_journal_cannot_be_made_stores_the_messages_when_it_c
     free_disk(b)
     await sender.handled(receipt, within_s=8.0)
     assert worker.done == [b"first"]
+
+
+@directed
+async def test_a_journal_that_cannot_be_read_at_the_start_is_opened_later(mesh):
+    a = await mesh.node("a")
+    await (await Sender.on(a)).send(9, b"waits")
+    a.host.disk.conditions.read_error = 1.0
+    await a.start()
+    assert "until then its messages wait" in a.incidents("journal_failed")[0]
+    await a.agent(9, handler=(worker := Worker()))
+    a.host.disk.conditions.read_error = 0.0
+    await mesh.until(lambda: worker.done == [b"waits"], 6.0)
 
 
 @directed
@@ -207,6 +220,62 @@ async def test_ends_that_cannot_be_written_are_written_later(mesh):
     await asyncio.sleep(1.5)
     await b.start()
     assert ([letter.message_id for letter in await letters_of(b)], held_bytes(b)) == ([receipts[0].message_id], 0)
+
+
+@pytest.mark.parametrize("is_at_work", [False, True])
+@directed
+async def test_a_handler_that_shows_no_sign_of_work_is_given_up(mesh, is_at_work):
+    a, begun = await mesh.node("a", durable_silence_s=0.4), []
+
+    async def handle(message):
+        begun.append(mesh.now)
+        for _ in range(10 if len(begun) == 1 else 3):
+            await asyncio.sleep(0.1)
+            if is_at_work:
+                await message.progress()
+
+    sender = await Sender.on(a)
+    await a.agent(9, handler=handle)
+    await sender.handled(await sender.send(9))
+    assert len(begun) == (1 if is_at_work else 2)
+
+
+async def backlog(mesh, count):
+    """Node b has stored so many messages for agent 9, which is closed. Returns the node."""
+    sender, b = await pair(mesh)
+    nine = await b.agent(9)
+    await sender.node.call((await sender.together(9, numbers(count)))[-1].delivered, 5.0)
+    await b.call(nine.close)
+    await asyncio.sleep(0.5)
+    return b
+
+
+async def done_with_a_disk_that_fills(node, at):
+    """How many messages agent 9 gets, if nothing can be written from the one with this number on."""
+    done = []
+
+    def handle(message):
+        done.append(message.payload)
+        if message.payload == b"%d" % at:
+            fill_disk(node)
+
+    await node.agent(9, handler=handle)
+    await asyncio.sleep(0.5)
+    return len(done)
+
+
+@directed
+async def test_only_the_first_of_a_backlog_wait_until_their_attempts_are_counted(mesh):
+    b = await backlog(mesh, COUNTED_AT_START + 1000)
+    await b.start()
+    assert await done_with_a_disk_that_fills(b, COUNTED_AT_START) == COUNTED_AT_START + 1000
+
+
+@directed
+async def test_where_deletions_are_late_each_is_counted_first(mesh):
+    """Else a message that kills its process could be beyond those that are counted at the next start."""
+    b = await backlog(mesh, COUNTED_AT_START)
+    assert MAX_UNCOMMITTED <= await done_with_a_disk_that_fills(b, 1) < COUNTED_AT_START
 
 
 @directed

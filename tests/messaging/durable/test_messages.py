@@ -1,19 +1,22 @@
-"""Posts that cannot be stored yet, and what ``once`` refuses. More is in ``tests/integration/test_durable*.py``."""
+"""Posts that cannot be stored yet, rows of the inbox, ``once``, and the journal of a stopped node."""
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 import zmesh
+from tests.integration.meshes import Mesh, in_loop, until
 from zmesh.core.durable import RUN_BYTES
 from zmesh.messaging.durable.inbox import runs_of
-from zmesh.messaging.durable.messages import PendingPost, PendingPosts
+from zmesh.messaging.durable.messages import PendingPost, PendingPosts, report_from_journal
 from zmesh.wire.data import Post, PostedMessage
 
 ONE, OTHER = b"one journal's id", b"the other one's."
@@ -98,6 +101,8 @@ def test_messages_that_were_sent_together_share_a_row_whoever_sent_them() -> Non
         {"timestamp": 1001},
         {"ttl_ms": 50},
         {"after": 7},
+        {"group": "jobs"},
+        {"is_shared": True},
         {"message_id": "abc:7:1:3"},
         {"payload": bytes(RUN_BYTES)},
     ],
@@ -155,3 +160,29 @@ def test_autocommit_without_a_transaction_is_refused(connection: sqlite3.Connect
     connection.isolation_level = None
     with pytest.raises(zmesh.UsageError, match="execute BEGIN first"):
         zmesh.once(connection, MESSAGE)
+
+
+# -- the journal of a stopped node -------------------------------------------------------------------------------------
+
+
+@in_loop
+async def test_the_journal_of_a_stopped_node_is_read_and_changed_by_number_and_by_agent(tmp_path: Path) -> None:
+    def fail(message: zmesh.AgentMessage) -> None:
+        raise ValueError("not today")
+
+    async with Mesh(tmp_path) as mesh:
+        a = await mesh.node("a", durable_attempts=1)
+        seven = await a.register_agent(7, handler=fail)
+        sent = await asyncio.gather(*(seven.send(to, b"x", durable=True) for to in (7, 7, 7, 7, 8, 9, 9)))
+        await until(lambda: a.statistics().lost_dead_letter == 4, "those to itself have failed")
+    path = tmp_path / "default" / "nodes" / "a" / "messages.sqlite"
+    with zmesh.StoredDeadLetters(path) as journal:
+        first, second, third, fourth = journal.all()
+        assert (journal.replay([first.letter]), journal.replay([second.letter], to=9)) == (1, 1)
+        assert (journal.purge([]), journal.purge([third.letter]), journal.all()) == (0, 1, [fourth])
+        assert journal.waiting() == {8: 1, 9: 3}
+        assert (journal.purge_waiting(9), journal.waiting()) == (3, {8: 1})
+    reports = [report_from_journal(path, receipt.message_id) for receipt in sent[:5]]
+    assert [report and report.state.value for report in reports] == ["delivered", None, None, "failed", "queued"]
+    with zmesh.StoredDeadLetters(path) as journal:
+        assert (journal.purge(), journal.purge_waiting(), journal.all(), journal.waiting()) == (1, 1, [], {})

@@ -9,6 +9,7 @@ from tests.testing.directed import directed
 from zmesh import MessagePriority, MessageState, MessageType
 from zmesh.core.shared_work import ABSENT_S
 from zmesh.messaging.durable.outbox import CACHED_BYTES, SPARE
+from zmesh.storage.messages import OutboxTable
 
 pytestmark = pytest.mark.computes
 
@@ -455,3 +456,40 @@ async def test_new_work_does_not_overtake_what_a_lost_agent_has(mesh):
     await b.leave()
     await sender.handled(*receipts)
     assert other.done == numbers(20)
+
+
+@directed
+async def test_the_next_process_of_the_sender_knows_what_its_work_was_for(mesh):
+    sender, _, _, _, _ = await work_at_b(mesh, Worker(stuck_at=b"0"))
+    mesh.kill("a", "b")
+    await sender.node.start()
+    await sender.node.agent(8, ["work"], handler=(other := Worker()))
+    await mesh.until(lambda: other.done == numbers(4), ABSENT_S + 1.0)
+
+
+@directed
+async def test_a_node_lets_go_of_work_that_others_have_done_for_an_agent_that_was_closed(mesh):
+    """Programs may open and close an agent for each job: their node's disk must not fill."""
+    sender, receipts, b, nine, other = await work_at_b(mesh, None)
+    assert b.statistics.durable_inbox_bytes
+    await b.call(nine.close)
+    await sender.handled(*receipts)
+    await mesh.until(lambda: not b.statistics.durable_inbox_bytes, 1.0)
+    assert other.done == numbers(4)
+
+
+@directed
+async def test_work_that_is_being_given_to_another_agent_is_not_lost_if_the_first_is_back_meanwhile(mesh, monkeypatch):
+    """The first one's node may let go of it only when the sender has stored it for the other agent."""
+    sender, receipts, b, nine, other = await work_at_b(mesh, None)
+    append, stores = OutboxTable.append, []
+    monkeypatch.setattr(OutboxTable, "append", lambda *arguments: stores.append(arguments))  # a slow disk
+    await b.call(nine.close)
+    await mesh.until(lambda: stores, ABSENT_S + 1.5, "it is to be stored for the other agent")
+    await b.agent(9, ["work"], handler=(again := Worker()))
+    await asyncio.sleep(1.5)
+    assert b.statistics.durable_inbox_bytes
+    await sender.node.call(append, *stores.pop())
+    await sender.handled(*receipts)
+    await mesh.until(lambda: not b.statistics.durable_inbox_bytes, 1.0)
+    assert (other.done, again.begun, stores) == (numbers(4), [], [])

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import zmesh
+from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import Sender, Worker, numbers
 from tests.testing.directed import directed
 from zmesh import MessageState
@@ -122,6 +123,15 @@ async def test_a_member_that_a_new_policy_forbids_gets_no_copies(mesh):
     assert await copies(sender) == 2
     await a.call(a.network.apply_policy, b'[hub]\nnodes = ["a"]\nmay.do = "everything"\n')
     assert await copies(sender) == 1
+
+
+@directed
+async def test_a_node_that_ignores_the_policy_gets_no_copies_of_a_forbidden_group(mesh):
+    sender, a, b = await pair(mesh)
+    await a.call(a.network.apply_policy, b'[publishers]\nnodes = ["a"]\nmay.publish-to = ["jobs"]\n')
+    await b.call(node_of(b.network).access.install, None)
+    await member(b, 9)
+    assert await copies(sender) == 0
 
 
 # -- members that are away ---------------------------------------------------------------------------------------------
