@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from zmesh.core.backoff import backoff_s
+from zmesh.core.backoff import Backoff
 from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState, status_sockets
 from zmesh.patterns.machine import (
@@ -583,7 +583,7 @@ class CloneClientMachine(PatternMachine[bool]):
     def _send(self, now: float, change: _OpenChange) -> SendMessage:
         """Each time it waits longer before it sends the change again, so that a busy server does not get busier."""
         change.tries += 1
-        pause_s = backoff_s(change.tries, self._pulse.heartbeat_s, self._pulse.silence_s, self._random)
+        pause_s = Backoff(self._pulse.heartbeat_s, self._pulse.silence_s).pause_s(change.tries, self._random)
         change.resend_at = now + pause_s
         return SendMessage(change_socket(self._server), encode_update(change.update))
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
-from zmesh.core.backoff import backoff_s
+from zmesh.core.backoff import Backoff
 from zmesh.errors import UsageError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -350,7 +350,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._codec = codec
         self._ready = WorkerMessage(WorkerCommand.READY, body=[service] if service else ())
         self._pulse = setting("pulse", pulse, codec.pulse)
-        self._pauses_s = (pause_s, longest_pause_s)
+        self._backoff = Backoff(pause_s, longest_pause_s)
         self._rng = rng
         self._address: Frames = ()
         self._waiting: deque[WorkerMessage] = deque()  # requests that came while it worked
@@ -449,7 +449,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self.state = WORKER_STATES.after(self.state, WorkerEvent.LOST)
         if self._disconnects < 2:
             return self._reconnect(now, WorkerEvent.RETRY)
-        self._heartbeat_at = now + backoff_s(self._disconnects - 1, *self._pauses_s, self._rng)
+        self._heartbeat_at = now + self._backoff.pause_s(self._disconnects - 1, self._rng)
         return []
 
     def _reconnect(self, now: float, event: WorkerEvent, *, lingers: bool = False) -> WorkerEffects:

@@ -18,6 +18,7 @@ import aiohttp
 import msgspec
 
 from zmesh.config import EtcdAddress
+from zmesh.core.backoff import Backoff
 from zmesh.core.strong import LeaseGone
 from zmesh.errors import (
     ConfigurationError,
@@ -37,8 +38,7 @@ Reasons = dict[str, "MemberUnavailable"]  # by endpoint: why the member was unus
 
 ATTEMPT_S: Final = 1.0  # for an answer, before the next member is asked; doubled when no member has answered
 LOGIN_S: Final = 30.0  # for a password check, which can take long on a busy machine
-RETRY_S: Final = 0.02  # before the next round, if no member has answered; doubled each time
-RETRY_MAX_S: Final = 0.5
+RETRY: Final = Backoff(0.02, 0.5)  # before the next round, if no member has answered
 QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
 MAX_REQUESTS: Final = 256  # at the same time, each on its own connection; further ones wait
 ELECTION_S: Final = 3.0  # without a leader, before requests fail: most elections are shorter
@@ -114,12 +114,12 @@ class Gateway:
             raise MinorityPartition(f"etcd did not answer in time: {_said(reasons)}{self._if_silent}") from None
 
     async def _ask_all(self, path: str, question: bytes, attempt_s: float, reasons: Reasons) -> bytes:
-        attempts, retry_s = 0, RETRY_S
+        attempts, rounds, patience = 0, 1, Backoff(attempt_s)
         while True:
             endpoint = self.endpoint
             attempts += 1
             try:
-                return await self._ask_one(endpoint, path, question, attempt_s)
+                return await self._ask_one(endpoint, path, question, patience.pause_s(rounds))
             except LeaseGone:
                 raise LeaseGone(is_repeated=attempts > 1) from None
             except MemberUnavailable as error:
@@ -128,9 +128,8 @@ class Gateway:
             if attempts % len(self._address.endpoints) == 0:
                 self.check_usable(reasons)
                 self._check_leader(reasons)
-                await asyncio.sleep(retry_s)
-                retry_s = min(2 * retry_s, RETRY_MAX_S)
-                attempt_s *= 2
+                await asyncio.sleep(RETRY.pause_s(rounds))
+                rounds += 1
 
     def check_usable(self, reasons: Reasons) -> None:
         """Raise the caller's error if no member can be used until somebody repairs something."""

@@ -11,6 +11,7 @@ import json
 import sys
 from collections.abc import AsyncIterator
 
+from zmesh.core.backoff import Backoff
 from zmesh.discovery import mdns
 from zmesh.discovery.addresses import DiscoveredNode, advertised_hosts, machine_id
 
@@ -32,7 +33,7 @@ async def _orders() -> AsyncIterator[str]:
 
 
 async def _main(mesh_id: str, node_id: str, incarnation: str, port: str, interval_s: str) -> None:
-    mdns.ASK_AGAIN_S = float(interval_s)
+    mdns.ASK_AGAIN = Backoff(float(interval_s))
 
     def found(place: DiscoveredNode) -> None:
         _print("found", hosts=place.hosts, port=place.port, source=place.source)

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.namespaces import Machine, MachineFactory
+from zmesh.core.backoff import Backoff
 from zmesh.discovery import addresses
 from zmesh.discovery.addresses import (
     BootstrapDiscovery,
@@ -223,7 +224,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> list[Answer]:
         return answer
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(addresses, "RETRY_S", 0.01)
+    monkeypatch.setattr(addresses, "RETRY", Backoff(0.01))
     monkeypatch.setattr(addresses, "REFRESH_S", 0.01)
     return answers
 

@@ -23,6 +23,7 @@ from tests.integration.etcds import SecureEtcd, add_users, administer, need_etcd
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.makers import founded
 from zmesh.config import ConsulAddress
+from zmesh.core.backoff import Backoff
 from zmesh.discovery import catalogs, consul
 from zmesh.discovery.addresses import Announcement
 from zmesh.discovery.consul import ConsulCatalog, entries_in, meta_of
@@ -82,8 +83,8 @@ async def test_what_a_node_says_anew_is_read_by_others(server: CatalogServer) ->
 async def test_nodes_come_back_after_the_server_was_away_and_has_lost_its_data(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, seconds in {"RENEW_S": 0.3, "RETRY_S": 0.2, "RETRY_MAX_S": 0.4}.items():
-        monkeypatch.setattr(catalogs, name, seconds)
+    monkeypatch.setattr(catalogs, "RENEW_S", 0.3)
+    monkeypatch.setattr(catalogs, "RETRY", Backoff(0.2, 0.4))
     with SERVERS[kind](tmp_path) as server:
         await _lose_data(server, monkeypatch)
 
@@ -117,7 +118,7 @@ async def test_a_node_that_was_killed_is_not_listed_for_long(server: CatalogServ
 @in_loop
 async def test_a_server_that_starts_later_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalogs, "ANSWER_S", 0.5)
-    monkeypatch.setattr(catalogs, "RETRY_MAX_S", 0.2)
+    monkeypatch.setattr(catalogs, "RETRY", Backoff(0.2, 0.2))
     server = EtcdServer(tmp_path)
     async with Member("a", server.address.replace("://", "://mesh:secret@")) as a:
         await until(lambda: a.failed, "the trouble is reported")
@@ -362,7 +363,7 @@ async def test_a_consul_that_is_not_well_is_told_and_asked_again(
 ) -> None:
     monkeypatch.setattr(consul, "ANSWER_S", PATIENCE_S if status else 0.2)
     monkeypatch.setattr(consul, "MAX_ANSWER_BYTES", 1000)
-    monkeypatch.setattr(catalogs, "RETRY_S", 0.01)
+    monkeypatch.setattr(catalogs, "RETRY", Backoff(0.01, 8.0))
 
     async def answer() -> web.Response:
         return web.Response(status=status, text=text)

@@ -10,6 +10,7 @@ import pytest
 from tests.discovery.members import Member
 from tests.discovery.servers import ConsulServer, Dnsmasq
 from tests.integration.meshes import in_loop, until
+from zmesh.core.backoff import Backoff
 from zmesh.discovery import names
 
 PLAIN = ("--host-record=mesh.test,127.0.0.2", "--host-record=mesh.test,127.0.0.3,::1")
@@ -23,8 +24,9 @@ SERVICES = (
 
 @pytest.fixture
 def dns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dnsmasq]:
-    for name in ("REFRESH_S", "REFRESH_MAX_S", "RETRY_S"):
+    for name in ("REFRESH_S", "REFRESH_MAX_S"):
         monkeypatch.setattr(names, name, 0.1)
+    monkeypatch.setattr(names, "RETRY", Backoff(0.1, 0.1))
     with Dnsmasq(tmp_path, *PLAIN) as server:
         yield server
 

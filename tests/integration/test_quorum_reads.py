@@ -11,6 +11,7 @@ import pytest
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of
 from zmesh import ConsistencyLevel, MinorityPartition
 from zmesh.core.anti_entropy import Message
+from zmesh.core.backoff import Backoff
 from zmesh.core.crdt import Dot
 from zmesh.state import levels
 from zmesh.state.levels import Quorum
@@ -73,6 +74,6 @@ async def test_a_lost_question_is_asked_again(home: Path, monkeypatch: pytest.Mo
             found = await a.state.get("k", consistency=QUORUM, timeout_s=3600.0)
         assert found is not None
         lost.clear()
-        monkeypatch.setattr(levels, "AGAIN_S", 3600.0)
+        monkeypatch.setattr(levels, "ASK_AGAIN", Backoff(3600.0))
         with pytest.raises(MinorityPartition):
             await a.state.get("k", consistency=QUORUM, timeout_s=2.0)

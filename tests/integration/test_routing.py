@@ -13,6 +13,7 @@ import pytest
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, statistics, until
 from zmesh import Capability, Choice
+from zmesh.core.backoff import Backoff
 from zmesh.core.routing import FAILURES_IN_A_ROW, Breaker
 from zmesh.messaging.routing import MAX_STRETCH, Router
 
@@ -353,7 +354,7 @@ def breaker(network: zmesh.AgentNetwork, agent_id: int = FIRST) -> str:
 
 @in_loop
 async def test_an_agent_that_fails_is_passed_over_and_tried_again(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.core.routing.COOL_DOWN_S", 4.0)  # a busy machine may need a second for the rest
+    monkeypatch.setattr("zmesh.core.routing.COOL_DOWN", Backoff(4.0))  # a busy machine needs time for the rest
     async with Mesh(home) as mesh:
         b, asker, faulty = await one_faulty_of_two(mesh, Workers())
         await fail_until_open(b, asker)
@@ -383,7 +384,7 @@ async def test_without_the_rule_an_agent_that_fails_is_given_work(home: Path, mo
 @in_loop
 async def test_where_all_fail_they_are_asked_all_the_same(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A breaker is one node's opinion: it must not make of some failures an outage."""
-    monkeypatch.setattr("zmesh.core.routing.COOL_DOWN_S", PATIENCE_S)
+    monkeypatch.setattr("zmesh.core.routing.COOL_DOWN", Backoff(PATIENCE_S))
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         faulty = Faulty()

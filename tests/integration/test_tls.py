@@ -18,6 +18,7 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.processes import child, number_payload, numbers
 from tests.namespaces import Machine, MachineFactory
+from zmesh.core.backoff import Backoff
 from zmesh.process.forks import direct_descriptors
 from zmesh.transport import carrier
 
@@ -62,8 +63,7 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After each cut a node goes over to ZeroMQ, and soon comes back."""
-    for name in ("RETRY_S", "RETRY_MAX_S"):
-        monkeypatch.setattr(carrier, name, 0.2)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(0.2, 0.2))
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(**APART)
         got: list[int] = []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zmesh.messaging.link import ASK_AGAIN_MAX_S, AddressFinder
+from zmesh.messaging.link import AddressFinder
 
 
 class Finder:
@@ -18,7 +18,6 @@ def test_however_often_a_way_is_wanted_it_is_asked_for_at_once_and_then_less_and
         finder.now = tick / 50
         finder.addresses.want("b")
     assert finder.asked == [(at, "b") for at in (0.0, 1.0, 3.0, 7.0, 15.0, 31.0, 47.0, 63.0, 79.0, 95.0)]
-    assert ASK_AGAIN_MAX_S == 16.0
 
 
 def test_each_node_is_asked_for_by_itself_and_anew_once_it_was_found() -> None:

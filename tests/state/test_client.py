@@ -88,7 +88,7 @@ def test_who_was_lost_and_is_all_that_is_known_is_not_waited_for_as_long_as_othe
     asked, lasted_s = asyncio.run(_asked_where_the_rest_is_not_known_yet())
     assert asked == ["a", "b"]
     assert lasted_s < 0.5
-    monkeypatch.setattr(module, "LOST_ATTEMPT_S", module.ATTEMPT_S)
+    monkeypatch.setattr(module, "LOST_ATTEMPT_S", module.ATTEMPT.first_s)
     _, lasted_s = asyncio.run(_asked_where_the_rest_is_not_known_yet())
     assert lasted_s > 0.9
 

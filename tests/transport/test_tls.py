@@ -26,6 +26,7 @@ from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.diallers import CarelessDialler
 from tests.transport.ends import End
 from tests.transport.ends import ends as all_ends
+from zmesh.core.backoff import Backoff
 from zmesh.process.forks import direct_descriptors
 from zmesh.security import Identity
 from zmesh.security.proofs import PROOF_BYTES, ListenerProof, hello_bytes
@@ -42,7 +43,7 @@ ends = partial(all_ends, unix_sockets=False, tls=True)
 @pytest.fixture
 def no_second_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that comes before ZeroMQ has connected would tell "disconnected"."""
-    monkeypatch.setattr(carrier, "RETRY_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(2 * PATIENCE_S))
 
 
 async def connected(a: End, b: End) -> carrier.PeerTransport:
@@ -256,7 +257,7 @@ async def test_frames_before_the_welcome_are_not_read_where_no_welcome_comes(tmp
 async def test_a_node_that_is_not_admitted_is_not_let_in_until_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(carrier, "RETRY_S", 0.1)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(0.1))
     async with ends(tmp_path, "a", "b") as (a, b):
         b.allowed.forget("a")
         transport, told = a.open_to(b)
@@ -595,7 +596,7 @@ async def test_frames_keep_their_order_when_the_port_opens_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing is lost or sent again, although ZeroMQ's threads still have frames when the first leaves over TLS."""
-    monkeypatch.setattr(carrier, "RETRY_S", 0.1)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(0.1))
     markers: list[str] = []  # Without them the frames are out of order now and then only.
     caught_up = IncomingConnections.caught_up
 

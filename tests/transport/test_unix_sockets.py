@@ -26,6 +26,7 @@ from tests.integration.meshes import LOOPS, PATIENCE_S, agents, in_loop, until
 from tests.integration.meshes import Mesh as Nodes
 from tests.security.diallers import CarelessDialler
 from tests.transport.ends import End, ends
+from zmesh.core.backoff import Backoff
 from zmesh.process.forks import direct_descriptors
 from zmesh.process.open_files import raise_file_limit
 from zmesh.security import Identity
@@ -49,7 +50,7 @@ def unix_sockets_are_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def no_second_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that comes before ZeroMQ has connected would tell "disconnected"."""
-    monkeypatch.setattr(carrier, "RETRY_S", 2 * PATIENCE_S)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(2 * PATIENCE_S))
 
 
 def cut_all() -> int:
@@ -357,7 +358,7 @@ async def test_frames_keep_their_order_when_the_unix_socket_is_found_later(
 ) -> None:
     """Nothing is lost or sent again, although ZeroMQ's threads still have frames when the first packet leaves."""
     monkeypatch.setattr(unix_sockets, "LISTEN_AGAIN_S", 0.05)
-    monkeypatch.setattr(carrier, "RETRY_S", 0.1)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(0.1))
     mesh = Mesh(tmp_path, "lab")
     a, b = End(mesh, mesh.identity("a")), End(mesh, mesh.identity("b"))
     a.admit(b)
@@ -407,8 +408,7 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After each cut a node goes over to ZeroMQ, and soon comes back."""
-    for name in ("RETRY_S", "RETRY_MAX_S"):
-        monkeypatch.setattr(carrier, name, 0.2)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(0.2, 0.2))
     async with Nodes(tmp_path / "home") as nodes:
         a, b = await nodes.pair()
         got: list[int] = []
@@ -619,7 +619,7 @@ async def test_a_subscriber_that_does_not_read_misses_whole_frames_and_nobody_wa
 async def test_group_messages_arrive_once_and_in_order_while_connections_are_cut(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(carrier, "RETRY_MAX_S", 0.2)
+    monkeypatch.setattr(carrier, "RETRY", Backoff(0.2, 0.2))
     async with Nodes(tmp_path / "home") as nodes:
         a, b = await nodes.pair()
         got: list[int] = []

@@ -21,6 +21,7 @@ from msgspec.structs import asdict
 from zmesh.config import Timings, nearest, parse_peer_address
 from zmesh.coordinator.coordination import Coordination
 from zmesh.coordinator.partitions import Partitions
+from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import MemberEventKind, NodeRecord
 from zmesh.errors import (
     ConfigurationError,
@@ -255,9 +256,8 @@ MAX_REMEMBERED: Final = 32  # one answer is enough, and most members keep their 
 DIALLED_AT_ONCE: Final = 8
 # the addresses are also saved when the node leaves, so only a killed node loses the last changes
 SAVE_INTERVAL_S: Final = 10.0
-# for an answer; doubled each time, to allow for DNS, slow links, and machines that start together
-FIRST_WAIT_S: Final = 2.0
-MAX_WAIT_S: Final = 60.0
+# for an answer; it grows to allow for DNS, slow links, and machines that start together
+DIAL_WAIT: Final = Backoff(2.0, 60.0)
 LOOK_INTERVAL_S: Final = 2.0  # between two searches for nodes on this machine, while this node is alone
 # how long a node that knows members may be alone before this is reported; mDNS takes a second or two
 REPORT_AFTER_S: Final = 6.0
@@ -331,7 +331,7 @@ class PeerCache:
     # -- while this node is alone --------------------------------------------------------------------------------------
 
     async def _find(self) -> None:
-        wait_s, waited_s = FIRST_WAIT_S, 0.0
+        wait_s, waited_s = DIAL_WAIT.first_s, 0.0
         while True:
             self._dial_some()
             slice_s = min(wait_s, LOOK_INTERVAL_S)
@@ -341,7 +341,7 @@ class PeerCache:
                     return await self._registry.wait_for_others(slice_s)
                 except RequestTimeout:
                     waited_s += slice_s
-            wait_s = min(2.0 * wait_s, MAX_WAIT_S)
+            wait_s = DIAL_WAIT.longer(wait_s)
             if waited_s >= REPORT_AFTER_S and self._remembered and not self._has_reported and not self._awaited():
                 self._has_reported = True
                 self._tell_alone(waited_s)

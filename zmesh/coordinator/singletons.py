@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.strong import GRACE, Delete, KeyValue, Put
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
@@ -53,8 +54,7 @@ PATIENCE: Final = 18
 COMPARE_AFTER_S: Final = 2.0  # by then, the node that does the work has stored its interval
 RETRY_S: Final = 0.5  # after the strong store could not be reached
 REFUSED_RETRY_S: Final = 5.0  # after the policy has refused the work: the next policy may allow it again
-PAUSE_S: Final = 1.0  # after work has failed, before its node offers it again; doubled each time
-MAX_PAUSE_S: Final = 60.0
+PAUSE: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
 
 T = TypeVar("T")
 Work = Callable[..., object]
@@ -175,7 +175,7 @@ class Singleton:
         self._clearing: asyncio.Task[None] | None = None
         self._is_to_clear = False
         self._is_known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._pause_s = PAUSE_S
+        self._pause_s = PAUSE.first_s
 
     async def node(self) -> str | None:
         """The node that does the work, or is about to. Raises ``MinorityPartition``."""
@@ -239,7 +239,7 @@ class Singleton:
             finally:
                 await finished(term.release())
             if failure is None:
-                self._pause_s = PAUSE_S
+                self._pause_s = PAUSE.first_s
             else:
                 await self._pause(failure)
 
@@ -275,7 +275,7 @@ class Singleton:
         )
         self._incidents.report(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
         await asyncio.sleep(self._pause_s)
-        self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
+        self._pause_s = PAUSE.longer(self._pause_s)
 
     # -- the work ------------------------------------------------------------------------------------------------------
 

@@ -18,6 +18,8 @@ from typing import Final, Generic, TypeVar
 
 from msgspec import Struct, field
 
+from zmesh.core.backoff import Backoff
+
 __all__ = [
     "Deliver",
     "Lost",
@@ -40,8 +42,7 @@ __all__ = [
 # count them, and catch up.
 
 LAG_LIMIT_S: Final = 5.0
-TAIL_WAIT_S: Final = 0.2  # of silence, after which a subscriber is sent the topic's position
-TAIL_WAIT_MAX_S: Final = 2.0
+TAIL_WAIT: Final = Backoff(0.2, 2.0)  # of silence, after which a subscriber is sent the topic's position
 # half of the publish socket's high-water mark, so that the socket has not dropped a held frame
 MAX_HELD_FRAMES: Final = 512
 
@@ -88,7 +89,7 @@ class _Subscriber(Struct):
     position: int  # it has every record below this
     progress_at: float
     tail_at: float
-    tail_wait_s: float = TAIL_WAIT_S
+    tail_wait_s: float = TAIL_WAIT.first_s
     lagging: bool = False
     is_listening: bool = True  # its subscription has arrived at the publish socket
     is_by_pattern: bool = False  # it subscribed by a pattern, and may not know that this topic exists
@@ -159,7 +160,7 @@ class TopicPublisher:
             is_waited_for |= not subscriber.lagging
             if subscriber.position == self.next_record:  # it had everything: its time to answer starts now
                 subscriber.progress_at = now
-                subscriber.tail_at = now + TAIL_WAIT_S
+                subscriber.tail_at = now + TAIL_WAIT.first_s
         if is_waited_for:
             self._held.append(_HeldFrame(self.next_record, count, data))
             self.held_bytes += len(data)
@@ -172,7 +173,7 @@ class TopicPublisher:
         """Add a node whose subscription is active, or active again after a reconnect."""
         subscriber = self.subscribers.get(node_id)
         if subscriber is None:
-            subscriber = self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT_S)
+            subscriber = self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s)
         subscriber.is_listening = True
         begins_at = subscriber.position if subscriber.is_by_pattern else self.next_record
         return (TellSubscriber(node_id, PublisherNote.SUBSCRIBED, begins_at),)
@@ -186,7 +187,7 @@ class TopicPublisher:
         subscriber = self.subscribers.get(node_id)
         if subscriber is None:
             is_listening = node_id in self._past.listeners
-            subscriber = _Subscriber(self.next_record, now, now + TAIL_WAIT_S, is_listening=is_listening)
+            subscriber = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s, is_listening=is_listening)
             self.subscribers[node_id] = subscriber
             self._is_listened_to &= is_listening
         subscriber.is_by_pattern = True
@@ -204,8 +205,8 @@ class TopicPublisher:
         subscriber.position = position
         subscriber.progress_at = now
         subscriber.lagging = False
-        subscriber.tail_wait_s = TAIL_WAIT_S
-        subscriber.tail_at = now + TAIL_WAIT_S
+        subscriber.tail_wait_s = TAIL_WAIT.first_s
+        subscriber.tail_at = now + TAIL_WAIT.first_s
         self._release()
 
     def receive_repair_request(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
@@ -229,7 +230,7 @@ class TopicPublisher:
                 subscriber.lagging = True
                 effects.append(SubscriberLagging(node_id))
             if now >= subscriber.tail_at:
-                subscriber.tail_wait_s = min(subscriber.tail_wait_s * 2, TAIL_WAIT_MAX_S)
+                subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
                 subscriber.tail_at = now + subscriber.tail_wait_s
                 if subscriber.is_by_pattern:
                     effects.append(TellSubscriber(node_id, PublisherNote.SUBSCRIBED, subscriber.position))
@@ -253,7 +254,7 @@ class TopicPublisher:
         subscriber = self.subscribers.get(node_id)
         if subscriber is None:
             position = min(position, self.next_record)
-            subscriber = self.subscribers[node_id] = _Subscriber(position, now, now + TAIL_WAIT_S)
+            subscriber = self.subscribers[node_id] = _Subscriber(position, now, now + TAIL_WAIT.first_s)
         return subscriber
 
     def _release(self) -> None:
@@ -265,9 +266,8 @@ class TopicPublisher:
 # -- the subscriber: one topic of one incarnation of one publisher -----------------------------------------------------
 
 GAP_WAIT_S: Final = 0.05  # the data plane may overtake the publish socket, so only a gap that lasts this long is real
-REPAIR_WAIT_S: Final = 0.5  # between two requests for the same repair
-# The wait doubles up to this while a repair is on its way: each request makes a busy publisher send everything again.
-REPAIR_WAIT_MAX_S: Final = 2.0
+# between two requests for the same repair; it grows because each request makes a busy publisher send everything again
+REPAIR_WAIT: Final = Backoff(0.5, 2.0)
 POSITION_DELAY_S: Final = 0.002
 POSITION_SHARE: Final = 16  # the position is reported at once after this part of the window
 ROOM_WINDOWS: Final = 2  # a publisher that waits for this node never fills more than one and a half
@@ -327,7 +327,7 @@ class TopicSubscriber(Generic[T]):
         self._parked_bytes = 0
         self._repair_at: float | None = None
         self._repair_end = 0  # ``known_end`` at the last request
-        self._repair_wait_s = REPAIR_WAIT_S
+        self._repair_wait_s = REPAIR_WAIT.first_s
         self._position_at: float | None = None
         self._unreported_bytes = 0
 
@@ -388,7 +388,7 @@ class TopicSubscriber(Generic[T]):
             return []
         if self._repair_at is not None and now >= self._repair_at and not self._has_no_room:
             is_repeated = self.expected < self._repair_end
-            self._repair_wait_s = min(2 * self._repair_wait_s, REPAIR_WAIT_MAX_S) if is_repeated else REPAIR_WAIT_S
+            self._repair_wait_s = REPAIR_WAIT.longer(self._repair_wait_s) if is_repeated else REPAIR_WAIT.first_s
             self._repair_at, self._repair_end = now + self._repair_wait_s, self.known_end
             return [TellPublisher(self.expected, repair=True)]
         # No position is reported while handlers hold half of the window, so that the publisher waits: this is the
@@ -679,8 +679,7 @@ class RetainedRecords:
 # They arrive live, and are also the ones that the publisher retains then. ``told_until`` is the number up to which that
 # holds.
 
-ASK_AGAIN_S: Final = 0.5  # without an answer; doubled each time
-ASK_AGAIN_MAX_S: Final = 2.0
+ASK_AGAIN: Final = Backoff(0.5, 2.0)  # without an answer
 GIVE_UP_S: Final = 10.0  # without any answer: then the live messages are delivered
 
 
@@ -713,7 +712,7 @@ class RecallMachine:
         self.wanted_first: int | None = None  # first number of the wanted page; None until the first page has arrived
         self._ask_at: float | None = None
         self.give_up_at: float | None = None  # set when a page is asked for the first time
-        self._wait_s = ASK_AGAIN_S
+        self._wait_s = ASK_AGAIN.first_s
         self.live_from: int | None = None
         self.told_until = 0  # all messages below this were published before the publisher's first answer
         self.held_bytes = 0  # of retained messages that the handler has not finished
@@ -756,7 +755,7 @@ class RecallMachine:
             self.is_done = self.has_failed = True
             return None
         self._ask_at = now + self._wait_s
-        self._wait_s = min(2 * self._wait_s, ASK_AGAIN_MAX_S)
+        self._wait_s = ASK_AGAIN.longer(self._wait_s)
         return RecallRequest(self._last, 0) if self.wanted_first is None else RecallRequest(0, self.wanted_first)
 
     def next_deadline(self) -> float | None:
@@ -764,5 +763,5 @@ class RecallMachine:
 
     def _want(self, now: float) -> None:
         self._ask_at = now
-        self._wait_s = ASK_AGAIN_S
+        self._wait_s = ASK_AGAIN.first_s
         self.give_up_at = None

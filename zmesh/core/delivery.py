@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.core.backoff import Backoff
 from zmesh.errors import ProtocolViolation, check
 
 
@@ -176,8 +177,7 @@ class ReceiveSession:
         self.ack_at = now
 
 
-PROBE_WAIT_S: Final = 0.2  # many round trips on any LAN; a WAN merely probes once too often
-PROBE_WAIT_MAX_S: Final = 3.0
+PROBE_WAIT: Final = Backoff(0.2, 3.0)  # many round trips on any LAN; a WAN merely probes once too often
 
 
 class UnacknowledgedFrame(Struct):
@@ -227,7 +227,7 @@ class SendSession:
         self.limit = initial_credit_bytes  # the peer lets sent_bytes grow to this
         self.held: deque[UnacknowledgedFrame] = deque()
         self._probe_at: float | None = None
-        self._probe_wait_s = PROBE_WAIT_S
+        self._probe_wait_s = PROBE_WAIT.first_s
 
     @property
     def room_bytes(self) -> int:
@@ -274,7 +274,7 @@ class SendSession:
         """Probe the peer if acks have stalled. The wait doubles, up to 3 s, while no ack comes."""
         if self._probe_at is None or now < self._probe_at:
             return _NOTHING
-        self._probe_wait_s = min(self._probe_wait_s * 2, PROBE_WAIT_MAX_S)
+        self._probe_wait_s = PROBE_WAIT.longer(self._probe_wait_s)
         self._probe_at = now + self._probe_wait_s if self.held else None
         return (SendProbe(),)
 
@@ -289,8 +289,8 @@ class SendSession:
                 raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, inside the frame that ends at {end}")
             self.acked = end
             held.popleft()
-        self._probe_wait_s = PROBE_WAIT_S
-        self._probe_at = now + PROBE_WAIT_S if held else None
+        self._probe_wait_s = PROBE_WAIT.first_s
+        self._probe_at = now + PROBE_WAIT.first_s if held else None
 
 
 # Matching frames to sessions. Either side may have begun a new session without the other side knowing it yet.

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import Struct
 
+from zmesh.core.backoff import Backoff
 from zmesh.errors import InternalError, ProtocolViolation, check
 
 if TYPE_CHECKING:
@@ -735,8 +736,7 @@ def ended_text(attempts: int, allowed: int) -> str:
 
 
 ATTEMPTS: Final = 10
-RETRY_S: Final = 0.1  # doubled with each attempt
-RETRY_MAX_S: Final = 60.0
+RETRY: Final = Backoff(0.1, 60.0)  # doubled with each failed attempt; half of the pause is random
 UNDO_WAIT_S: Final = 1.0  # after a failed commit, until its messages are requested again: the disk may be full
 COUNTED_AT_START: Final = 4096  # messages of each stream; more than a process can have handed out without deleting them
 
@@ -1057,8 +1057,7 @@ class DurableReceiver:
         return (Gap(stream.key, stream.last),) if stream.undone_at == stream.last == stream.accepted else ()
 
     def _retry_later(self, now: float, stream: InboundStream, attempts: int) -> None:
-        wait_s = min(RETRY_S * 2**attempts, RETRY_MAX_S)
-        stream.retry_at = now + wait_s * (1.0 + self._random.random()) / 2
+        stream.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
         self._at(stream.retry_at, self._retry, stream)
 
     # -- steps ---------------------------------------------------------------------------------------------------------

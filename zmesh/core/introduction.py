@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct, field
 
-from zmesh.core.backoff import backoff_s
+from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import (
     MAX_RULINGS,
     CertificateChain,
@@ -199,8 +199,7 @@ class Dialler:
     """
 
     def __init__(self, redial_interval_s: float, redial_interval_max_s: float, random: random.Random) -> None:
-        self._interval_s = redial_interval_s
-        self._interval_max_s = redial_interval_max_s
+        self._redial = Backoff(redial_interval_s, redial_interval_max_s)
         self._random = random
         self._targets: dict[_Key, _Target] = {}
         self._of_dial: dict[int, _Target] = {}
@@ -367,4 +366,4 @@ class Dialler:
                 self._effects.append(SeedUnanswered(*target.key, target.reason))
 
     def _retry_later(self, target: _Target) -> None:
-        target.retry_at = self._now + backoff_s(target.failures, self._interval_s, self._interval_max_s, self._random)
+        target.retry_at = self._now + self._redial.pause_s(target.failures, self._random)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from msgspec import Struct
 
+from zmesh.core.backoff import Backoff
 from zmesh.errors import check
 from zmesh.model import Choice
 
@@ -27,8 +28,7 @@ FAILURES_IN_A_ROW: Final = 5
 WINDOW_S: Final = 10.0
 LEAST_OUTCOMES: Final = 20  # a failure rate of fewer says nothing
 FAILED_SHARE: Final = 0.5
-COOL_DOWN_S: Final = 1.0
-MAX_COOL_DOWN_S: Final = 30.0
+COOL_DOWN: Final = Backoff(1.0, 30.0)
 JITTER: Final = 0.1  # share of the cool-down: nodes whose breakers opened together must not retry together
 
 
@@ -57,7 +57,7 @@ class Breaker:
         self._is_open = False
         self._is_probing = False
         self._in_a_row = 0
-        self._cool_down_s = COOL_DOWN_S
+        self._cool_down_s = COOL_DOWN.first_s
         self._retry_at = 0.0
         self._window = _Window()
 
@@ -97,7 +97,7 @@ class Breaker:
         self._in_a_row = self._in_a_row + 1 if has_failed else 0
         if self._in_a_row < FAILURES_IN_A_ROW and not self._window.is_bad:
             return False
-        self._open(now, COOL_DOWN_S, jitter)
+        self._open(now, COOL_DOWN.first_s, jitter)
         return True
 
     def _probe_ended(self, now: float, has_failed: bool | None, jitter: float) -> bool:
@@ -107,7 +107,7 @@ class Breaker:
         if has_failed:
             # otherwise it was asked because there was no other agent: the cool-down continues
             if now >= self._retry_at:
-                self._open(now, min(2.0 * self._cool_down_s, MAX_COOL_DOWN_S), jitter)
+                self._open(now, COOL_DOWN.longer(self._cool_down_s), jitter)
             return False
         self._is_open = False
         self._in_a_row = 0

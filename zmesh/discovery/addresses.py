@@ -24,6 +24,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from zmesh.config import parse_peer_address
+from zmesh.core.backoff import Backoff
 
 IPV4_WILDCARDS = frozenset({"0.0.0.0"})
 WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
@@ -267,8 +268,7 @@ def instance_label(mesh_id: str, node_id: str) -> str:
 
 
 RESOLVE_TIMEOUT_S = 10.0
-RETRY_S = 2.0  # after a failed look-up; doubled each time
-RETRY_MAX_S = 30.0
+RETRY = Backoff(2.0, 30.0)  # after a failed look-up
 REFRESH_S = 60.0  # after a successful one, since names rarely change their addresses
 
 
@@ -326,7 +326,7 @@ class BootstrapDiscovery:
 
     async def _follow(self, address: str, host: str, port: int) -> None:
         known: DiscoveredNode | None = None
-        retry_s = RETRY_S
+        failures = 0
         while True:
             hosts = await self._resolve(address, host)
             if hosts and (known is None or set(hosts) != set(known.hosts)):
@@ -334,8 +334,8 @@ class BootstrapDiscovery:
                     self._gone(known)
                 known = DiscoveredNode(hosts, port, f"bootstrap: {address}")
                 self._found(known)
-            await asyncio.sleep(REFRESH_S if hosts else retry_s)
-            retry_s = RETRY_S if hosts else min(retry_s * 2, RETRY_MAX_S)
+            failures = 0 if hosts else failures + 1
+            await asyncio.sleep(RETRY.pause_s(failures) if failures else REFRESH_S)
 
     async def _resolve(self, address: str, host: str) -> tuple[str, ...]:
         """The addresses of ``host``. If there are none, this reports the reason and returns ()."""

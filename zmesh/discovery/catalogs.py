@@ -16,6 +16,7 @@ from typing import Final, Protocol
 import msgspec
 
 from zmesh.config import EtcdAddress
+from zmesh.core.backoff import Backoff
 from zmesh.discovery.addresses import Announcement, AnnouncementTracker, DiscoveredNode
 from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.etcd import (
@@ -37,8 +38,7 @@ logger = logging.getLogger("zmesh.discovery")
 LEASE_S: Final = 15.0
 RENEW_S: Final = 5.0  # so that two renewals may fail
 ANSWER_S: Final = 5.0  # for each request to a server
-RETRY_S: Final = 1.0  # after a failure; doubled each time
-RETRY_MAX_S: Final = 8.0
+RETRY: Final = Backoff(1.0, 8.0)  # after a failure
 GOODBYE_S: Final = 2.0  # to remove the entry when the node leaves
 
 Listing = Mapping[str, Announcement]  # by the name of the entry
@@ -160,13 +160,12 @@ class CatalogDiscovery:
                 await self._renew(describe())
             except NetworkError as error:
                 self._note_trouble("entry", error)
-                pause_s = min(RETRY_S * 2**failures, RETRY_MAX_S)
                 failures += 1
             else:
                 self._note_success("entry")
-                pause_s, failures = RENEW_S, 0
+                failures = 0
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(RETRY.pause_s(failures) if failures else RENEW_S):
                     await self._is_stale.wait()
 
     async def _renew(self, own: Announcement) -> None:
@@ -198,8 +197,8 @@ class CatalogDiscovery:
             except NetworkError as error:
                 self._note_trouble("listing", error)
             self._has_answered.set()
-            await asyncio.sleep(min(RETRY_S * 2**failures, RETRY_MAX_S))
             failures += 1
+            await asyncio.sleep(RETRY.pause_s(failures))
 
     def _compare(self, listing: Listing) -> None:
         for name in self._listed - listing.keys():

@@ -25,6 +25,7 @@ from typing import Any
 import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
+from zmesh.core.backoff import Backoff
 from zmesh.discovery.addresses import (
     MAX_HOSTS,
     Announcement,
@@ -41,8 +42,7 @@ __all__ = ["SERVICE_TYPE", "MdnsDiscovery"]
 
 SERVICE_TYPE = "_zmesh._tcp.local."
 TXT_VERSION = b"1"
-ASK_AGAIN_S = 8.0  # after the first four queries, which the browser sends within some seconds; doubled each time
-ASK_AGAIN_MAX_S = 3600.0
+ASK_AGAIN = Backoff(8.0, 3600.0)  # after the first four queries, which the browser sends within some seconds
 REVIEW_INTERVAL_S = 10.0  # between two checks whether this mesh is still alone
 RESOLVE_TIMEOUT_MS = 3000.0  # for the rest of an announcement that arrived in parts
 MAX_DIGITS = 19
@@ -158,7 +158,7 @@ class MdnsDiscovery:
         self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
         self._spawn(self._watch_alone())
-        self._ask_anew(ASK_AGAIN_S)
+        self._ask_anew(ASK_AGAIN.first_s)
         self._state = f"announcing on {', '.join(interfaces)}"
 
     async def _move(self) -> None:
@@ -248,7 +248,7 @@ class MdnsDiscovery:
     async def _keep_asking(self, pause_s: float) -> None:
         while True:
             await asyncio.sleep(pause_s)
-            pause_s = min(2.0 * pause_s, ASK_AGAIN_MAX_S)
+            pause_s = ASK_AGAIN.longer(pause_s)
             if self._zeroconf is not None:
                 # The query does not list the known answers, so that nodes that have changed meanwhile answer too.
                 question = zeroconf.DNSOutgoing(QUERY)  # type: ignore[attr-defined]  # exported, but not listed

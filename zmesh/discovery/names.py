@@ -18,6 +18,7 @@ import dns.rdatatype
 import dns.resolver
 
 from zmesh.config import DnsAddress
+from zmesh.core.backoff import Backoff
 from zmesh.discovery.addresses import DiscoveredNode
 from zmesh.errors import PeerError
 
@@ -26,7 +27,7 @@ logger = logging.getLogger("zmesh.discovery")
 SERVICE: Final = "_zmesh._tcp."
 ANSWER_S: Final = 5.0  # for each query, with all its attempts
 SERVICE_ANSWER_S: Final = 2.0  # for SRV records, since some servers that do not support them never answer
-RETRY_S: Final = 1.0  # after a failure; doubled each time
+RETRY: Final = Backoff(1.0, 30.0)  # after a failure
 REFRESH_S: Final = 5.0  # at least between two successful look-ups ...
 REFRESH_MAX_S: Final = 30.0  # ... and at most, whatever lifetime the records have
 
@@ -89,15 +90,15 @@ class DnsDiscovery:
         return len(self._known) > 1
 
     async def _follow(self) -> None:
-        retry_s = RETRY_S
+        retry_s = 0.0
         while True:
             try:
                 places, pause_s = await self._look_up()
             except PeerError as error:
                 self._note_trouble(str(error))
-                pause_s, retry_s = retry_s, min(2 * retry_s, REFRESH_MAX_S)
+                pause_s = retry_s = RETRY.longer(retry_s)
             else:
-                self._trouble, retry_s = "", RETRY_S
+                self._trouble, retry_s = "", 0.0
                 self._compare(places)
             self._has_answered.set()
             await asyncio.sleep(pause_s)

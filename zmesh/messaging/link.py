@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.delivery import (
     Reassembly,
     ReceiveSession,
@@ -979,8 +980,7 @@ class LinkTable:
         self._addresses.clear()  # links that are made from now on open no socket
 
 
-ASK_AGAIN_S: Final = 1.0  # doubled each time: an introduction takes milliseconds, or fails after 4 s
-ASK_AGAIN_MAX_S: Final = 16.0
+ASK_AGAIN: Final = Backoff(1.0, 16.0)  # an introduction takes milliseconds, or fails after 4 s
 
 
 class AddressFinder:
@@ -1002,11 +1002,11 @@ class AddressFinder:
         now = self._clock()
         search = self._asked.get(node_id)
         if search is None:
-            self._asked[node_id] = _AddressSearch(now + ASK_AGAIN_S, ASK_AGAIN_S)
+            self._asked[node_id] = _AddressSearch(now + ASK_AGAIN.first_s, ASK_AGAIN.first_s)
         elif now < search.again_at:
             return
         else:
-            search.wait_s = min(search.wait_s * 2, ASK_AGAIN_MAX_S)
+            search.wait_s = ASK_AGAIN.longer(search.wait_s)
             search.again_at = now + search.wait_s
         self._find(node_id)
 

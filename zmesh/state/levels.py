@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from zmesh.core.anti_entropy import QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
+from zmesh.core.backoff import Backoff
 from zmesh.core.crdt import SHARDS, Context, Dot, Shard
 from zmesh.core.placement import QuorumTally
 from zmesh.core.strong import Delete, Get, Put, ReadResult, Txn
@@ -204,7 +205,7 @@ def decode_causes(data: bytes) -> Vectors:
 TICKET_BITS: Final = 20  # an incarnation is a time in ms, and no process needs a million tickets for each
 LOOK_S: Final = 0.1  # between two checks whether enough holders are up
 GONE_S: Final = 0.5  # how long too few holders must have been up before the operation fails
-AGAIN_S: Final = 1.0  # before the question is sent again to all holders; doubled each time
+ASK_AGAIN: Final = Backoff(1.0)  # before the question is sent again to all holders
 
 
 class Quorum(Eventual):
@@ -277,7 +278,7 @@ class Quorum(Eventual):
         self, use: ShardUse, timeout_s: float, ask: Callable[[int, int], Awaitable[None]]
     ) -> list[ReadAnswer]:
         """Ask the holders, and repeat it with a new ticket until a majority has answered."""
-        store, patience_s = self._store, AGAIN_S
+        store, patience_s = self._store, ASK_AGAIN.first_s
         async with self._within(timeout_s):
             while True:
                 await store.open()
@@ -293,7 +294,7 @@ class Quorum(Eventual):
                         return operation.answers
                 finally:
                     store.forget(ticket)
-                patience_s *= 2
+                patience_s = ASK_AGAIN.longer(patience_s)
 
     @asynccontextmanager
     async def _within(self, timeout_s: float) -> AsyncGenerator[None, None]:

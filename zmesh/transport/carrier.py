@@ -21,6 +21,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.core.backoff import Backoff
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import FrameReceiver, Inbound, PeerAddress, SharedPlaneState, SubscriberReceiver, Subscription
 from zmesh.security.keys import fingerprint_of
@@ -37,8 +38,7 @@ TLS_PATIENCE_S: Final = 0.05  # the same for another machine, whose firewall may
 # the other: an immediate reconnection could still succeed at the next one.
 EXIT_S: Final = 0.05
 STEADY_S: Final = 5.0  # a direct connection that lasted this long is reopened at once
-RETRY_S: Final = 1.0  # before the next attempt at a direct connection, doubled each time
-RETRY_MAX_S: Final = 60.0
+RETRY: Final = Backoff(1.0, 60.0)  # before the next attempt at a direct connection
 
 
 class PeerTransport:
@@ -75,7 +75,7 @@ class PeerTransport:
         self._uses_direct = False
         self._direct_since = 0.0
         self._has_failed = False  # the last attempt at a direct connection
-        self._retry_s = RETRY_S
+        self._retry_s = RETRY.first_s
         self._timer: asyncio.TimerHandle | None = None  # for switching to ZeroMQ, or for the next direct attempt
         self.is_open = False
 
@@ -95,7 +95,7 @@ class PeerTransport:
         """Start connecting. Raises ``NoMoreFiles``."""
         self._address = address
         self._fingerprint = fingerprint_of(address.curve_public)
-        self._retry_s = RETRY_S
+        self._retry_s = RETRY.first_s
         is_tried = self._try_direct()
         if not is_tried:
             self._dealer.open(address.endpoint, address.curve_public)
@@ -151,7 +151,7 @@ class PeerTransport:
         self._stop_timer()
         if self._may_use_unix or (self._may_use_tls and self._address.tls is not None):
             self._timer = self._loop.call_later(self._retry_s, self._try_again)
-            self._retry_s = min(self._retry_s * 2, RETRY_MAX_S)
+            self._retry_s = RETRY.longer(self._retry_s)
 
     def _welcomed(self) -> None:
         """The peer has accepted the direct connection."""
@@ -197,7 +197,7 @@ class PeerTransport:
         if not self.is_open or self._direct is not None or self._dealer.is_open:
             return  # a callback has closed this transport, or opened it again
         if self._loop.time() - self._direct_since >= STEADY_S:
-            self._retry_s = RETRY_S
+            self._retry_s = RETRY.first_s
             if self._try_direct():
                 return
         self._open_dealer()
@@ -382,7 +382,7 @@ class ChosenSubscription:
         self._unix: UnixConnection | None = None
         self._is_welcome = False  # whether the Unix socket has accepted this node
         self._socket: SubSocket | None = None
-        self._retry_s = RETRY_S
+        self._retry_s = RETRY.first_s
         self._timer: asyncio.TimerHandle | None = None  # for switching to a SUB, or for the next attempt over Unix
         self._try_unix()
         if self._unix is None:
@@ -425,7 +425,7 @@ class ChosenSubscription:
 
     def _try_again_later(self) -> None:
         self._timer = self._loop.call_later(self._retry_s, self._try_again)
-        self._retry_s = min(self._retry_s * 2, RETRY_MAX_S)
+        self._retry_s = RETRY.longer(self._retry_s)
 
     def _try_again(self) -> None:
         self._try_unix()

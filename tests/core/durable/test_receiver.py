@@ -10,7 +10,7 @@ import pytest
 from zmesh.core.durable import (
     ATTEMPTS,
     COUNTED_AT_START,
-    RETRY_MAX_S,
+    RETRY,
     UNDO_WAIT_S,
     Cause,
     DeleteMessages,
@@ -349,19 +349,19 @@ def test_attempts_wait_twice_as_long_each_time_half_of_it_random(machine: Durabl
         assert effects == (DeliverRun(row(1), attempt + 1, must_count_first=True),)
         waits.append(then - now)
         now = then
-    assert waits == pytest.approx([0.75 * min(0.1 * 2**n, RETRY_MAX_S) for n in range(1, ATTEMPTS)])
+    assert waits == pytest.approx([0.75 * min(0.1 * 2**n, RETRY.longest_s) for n in range(1, ATTEMPTS)])
 
 
 def test_the_random_half_stays_within_its_bounds() -> None:
-    machine = DurableReceiver(random.Random(3), attempts=1000)
+    machine = DurableReceiver(random.Random(3), attempts=2000)
     machine.serve(0.0, AGENT, 1)
     keep(machine, row(1))
     waits = []
-    for _ in range(300):
+    for _ in range(1100):  # more doublings than a float holds
         machine.failed(0.0, row(1), "boom")
         waits.append(run_until_it_does(machine)[0])
     assert 30.0 <= min(waits[20:]) < 33.0
-    assert 57.0 < max(waits) <= RETRY_MAX_S
+    assert 57.0 < max(waits) <= RETRY.longest_s
 
 
 def test_nothing_of_a_stream_overtakes_its_head_that_waits_for_the_next_attempt(machine: DurableReceiver) -> None:

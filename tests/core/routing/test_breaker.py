@@ -7,11 +7,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from zmesh.core.routing import (
-    COOL_DOWN_S,
+    COOL_DOWN,
     FAILURES_IN_A_ROW,
     JITTER,
     LEAST_OUTCOMES,
-    MAX_COOL_DOWN_S,
     WINDOW_S,
     Breaker,
     BreakerState,
@@ -58,18 +57,18 @@ def test_what_is_long_ago_does_not_count() -> None:
 
 def test_after_the_cool_down_one_may_try() -> None:
     breaker = opened()
-    assert breaker.state(COOL_DOWN_S) is BreakerState.HALF_OPEN
-    assert breaker.admits(COOL_DOWN_S)
+    assert breaker.state(COOL_DOWN.first_s) is BreakerState.HALF_OPEN
+    assert breaker.admits(COOL_DOWN.first_s)
     assert breaker.begin()
-    assert not breaker.admits(COOL_DOWN_S), "one at a time"
+    assert not breaker.admits(COOL_DOWN.first_s), "one at a time"
     assert not breaker.begin()
 
 
 def test_a_try_that_succeeds_closes_it() -> None:
     breaker = opened()
-    assert probe(breaker, COOL_DOWN_S, has_failed=False)
+    assert probe(breaker, COOL_DOWN.first_s, has_failed=False)
     assert breaker.is_closed
-    assert not breaker.ended(COOL_DOWN_S, True, was_probe=False), "the row begins anew"
+    assert not breaker.ended(COOL_DOWN.first_s, True, was_probe=False), "the row begins anew"
 
 
 def test_a_try_that_fails_doubles_the_cool_down_to_its_limit() -> None:
@@ -82,28 +81,28 @@ def test_a_try_that_fails_doubles_the_cool_down_to_its_limit() -> None:
     assert probe(breaker, breaker.retry_at, has_failed=False)
     for _ in range(FAILURES_IN_A_ROW):
         breaker.ended(100.0, True, was_probe=False)
-    assert breaker.retry_at == 100.0 + COOL_DOWN_S, "it has worked in between"
+    assert breaker.retry_at == 100.0 + COOL_DOWN.first_s, "it has worked in between"
 
 
 def test_a_try_that_nobody_waited_for_says_nothing() -> None:
     breaker = opened()
-    assert not probe(breaker, COOL_DOWN_S, has_failed=None)
-    assert breaker.state(COOL_DOWN_S) is BreakerState.HALF_OPEN
-    assert breaker.admits(COOL_DOWN_S)
+    assert not probe(breaker, COOL_DOWN.first_s, has_failed=None)
+    assert breaker.state(COOL_DOWN.first_s) is BreakerState.HALF_OPEN
+    assert breaker.admits(COOL_DOWN.first_s)
 
 
 def test_what_was_under_way_before_does_not_close_it() -> None:
     breaker = opened()
     assert not breaker.ended(0.5, False, was_probe=False)
     assert not breaker.ended(0.5, True, was_probe=False)
-    assert breaker.retry_at == COOL_DOWN_S
+    assert breaker.retry_at == COOL_DOWN.first_s
 
 
 def test_one_asked_for_want_of_any_other_may_close_it_and_does_not_open_it_longer() -> None:
     breaker = opened()
     assert breaker.begin()
     assert not breaker.ended(0.5, True, was_probe=True)
-    assert breaker.retry_at == COOL_DOWN_S
+    assert breaker.retry_at == COOL_DOWN.first_s
     assert breaker.begin()
     assert breaker.ended(0.6, False, was_probe=True)
     assert breaker.is_closed
@@ -113,7 +112,7 @@ def test_jitter_lengthens_the_cool_down() -> None:
     breaker = Breaker()
     for _ in range(FAILURES_IN_A_ROW):
         breaker.ended(0.0, True, was_probe=False, jitter=1.0)
-    assert breaker.retry_at == COOL_DOWN_S * (1 + JITTER)
+    assert breaker.retry_at == COOL_DOWN.first_s * (1 + JITTER)
 
 
 class Anyhow(RuleBasedStateMachine):
@@ -161,7 +160,7 @@ class Anyhow(RuleBasedStateMachine):
     @invariant()
     def an_open_one_waits_and_not_for_ever(self) -> None:
         breaker = self.breaker
-        assert breaker.is_closed or breaker.retry_at - self.now <= MAX_COOL_DOWN_S * (1 + JITTER)
+        assert breaker.is_closed or breaker.retry_at - self.now <= COOL_DOWN.longest_s * (1 + JITTER)
         if not breaker.is_closed and self.now < breaker.retry_at:
             assert not breaker.admits(self.now)
 

@@ -12,6 +12,7 @@ from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.membership.detector import FailureDetector
 from zmesh.core.membership.messages import (
     Alive,
@@ -90,7 +91,7 @@ STEADY_LEAST_S: Final = 5.0  # of contact with most neighbours: then this node's
 CONTACT_GAP_S: Final = 3.0  # without a message from the others: contact was lost
 FIRST_WAITS_S: Final = (3.0, 5.0)  # of contact, before a node that was cut off returns: its line may fail again at once
 CUT_S: Final = 60.0  # after which a partition is over, or no longer new
-MAX_DOUBLINGS: Final = 2  # of ``steady_s``, for a node that is removed repeatedly
+LONGEST_WAIT: Final = 4  # times ``steady_s``, for a node that is removed repeatedly
 
 
 class OwnMembership:
@@ -207,8 +208,8 @@ class OwnMembership:
         was_steady = state.now - self._detector.steady_since >= STEADY_LEAST_S
         if not is_lossy and (was_steady or self._returns < len(FIRST_WAITS_S) or self.has_seen_partition):
             return 0.0 if was_steady and not self._returns else FIRST_WAITS_S[min(self._returns, 1)]
-        doublings = min(max(self._returns - len(FIRST_WAITS_S), 0), MAX_DOUBLINGS)
-        return float(state.settings.steady_s * 2.0**doublings)
+        steady_s = state.settings.steady_s
+        return Backoff(steady_s, LONGEST_WAIT * steady_s).pause_s(self._returns - len(FIRST_WAITS_S) + 1)
 
     @property
     def has_seen_partition(self) -> bool:

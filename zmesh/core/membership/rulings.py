@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.membership.detector import FailureDetector
 from zmesh.core.membership.messages import Departure, Removal, RulingNews, RulingsChanged
 from zmesh.core.membership.view import MembershipState
 from zmesh.incidents import IncidentKind
 
-EXCHANGE_S: Final = 1.0  # between two exchanges with one neighbour; doubled while they bring nothing new
-MAX_EXCHANGE_S: Final = 64.0
+EXCHANGE: Final = Backoff(1.0, 64.0)  # between two exchanges with one neighbour that bring nothing new
 MAX_TOLD: Final = 1024
 
 
@@ -95,12 +95,12 @@ class RulingExchange:
             self.state.send(sender, RulingNews(self._keeper.digest, self._keeper.data(), True))
 
     def _may_exchange(self, sender: str) -> bool:
-        at, wait_s = self._exchanged.get(sender, (-MAX_EXCHANGE_S, EXCHANGE_S / 2))
+        at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
         if self.state.now - at < wait_s:
             return False
         if len(self._exchanged) >= MAX_TOLD:
             self._exchanged.clear()
-        self._exchanged[sender] = self.state.now, min(2 * wait_s, MAX_EXCHANGE_S)
+        self._exchanged[sender] = self.state.now, EXCHANGE.longer(wait_s)
         return True
 
     def received(self, sender: str, news: RulingNews) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import (
     Accusation,
     Alive,
@@ -70,8 +71,7 @@ CROWD: Final = 4  # joins; a larger number waits until no further one arrives, a
 CROWD_QUIET_S: Final = 0.5
 NEWCOMER_WAIT_S: Final = 0.01  # to collect joins and goodbyes in a near view; short, as a short program waits for it
 MAX_LIST: Final = 16_384
-COOLING_S: Final = 5.0  # how long a refuted accuser is ignored about that node; doubled each time
-COOLING_MAX_S: Final = 80.0
+COOLING: Final = Backoff(5.0, 80.0)  # how long a refuted accuser is ignored about that node
 MAX_COOLING: Final = 4096
 
 
@@ -346,8 +346,8 @@ class ViewSteward:
             if node_id in dropped or len(suspect.accusations) >= quorum or not (suspect.heard_by or suspect.is_refuted):
                 continue
             for accuser in suspect.accusations:
-                _, last_s = self._cooling.get((accuser, node_id), (0.0, COOLING_S / 2))
-                cooling_s = min(2 * last_s, COOLING_MAX_S)
+                _, last_s = self._cooling.get((accuser, node_id), (0.0, 0.0))
+                cooling_s = COOLING.longer(last_s)
                 if len(self._cooling) < MAX_COOLING:
                     self._cooling[(accuser, node_id)] = (now + cooling_s, cooling_s)
 

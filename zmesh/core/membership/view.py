@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, field
 
 from zmesh.config import MembershipSettings
+from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import (
     MAX_RECORD_BYTES,
     Accusation,
@@ -434,8 +435,7 @@ HASH_BYTES: Final = 16
 MAX_ASKED: Final = 64  # records requested at once, which limits the memory that they need
 MAX_WAITING: Final = 16  # members that wait here for a record that is on its way; others are told that it is missing
 ANSWER_BYTES: Final = 1024 * 1024  # an answer is sent when it reaches this size; a single record may be larger
-PATIENCE_S: Final = 2.0  # for an answer; doubled each time, up to 16 times as long
-MAX_DOUBLINGS: Final = 4
+PATIENCE: Final = Backoff(2.0, 32.0)  # for an answer
 PRUNE_SLACK: Final = 64
 MAX_EXPECTED: Final = 1024  # joining nodes whose records are fetched before they are members
 EXPECTED_ATTEMPTS: Final = 2  # to get the record of such a node
@@ -550,7 +550,7 @@ class RecordStore:
             if want is None or node_id in self._asked:  # the node has gone, or another hash was requested
                 continue
             self._asked[node_id] = None
-            want.deadline = self.state.now + PATIENCE_S * 2.0 ** min(want.attempt, MAX_DOUBLINGS)
+            want.deadline = self.state.now + PATIENCE.pause_s(want.attempt + 1)
             self.due = min(self.due, want.deadline)
             want.asked = self.whom_to_ask(node_id, want)
             asked.setdefault(want.asked, []).append((node_id, want.record_hash))

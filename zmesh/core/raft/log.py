@@ -7,6 +7,7 @@ from collections import deque
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.raft.messages import (
     Apply,
     Compact,
@@ -184,8 +185,7 @@ class Replica:
         """How long to wait for a leader or for votes."""
         timeout_s = self._rng.uniform(*self.settings.election_timeout_s)
         if self.urgent_attempts:
-            least_s, most_s = self.settings.urgent_timeout_s
-            timeout_s = min(timeout_s, self._rng.uniform(least_s, most_s) * 2 ** min(self.urgent_attempts - 1, 16))
+            return Backoff(self._rng.uniform(*self.settings.urgent_timeout_s), timeout_s).pause_s(self.urgent_attempts)
         return timeout_s
 
 

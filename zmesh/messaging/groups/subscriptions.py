@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.broadcast import (
     Deliver,
     Lost,
@@ -408,8 +409,7 @@ class Subscriptions:
 # A node subscribes to a peer's groups first, and to its broadcasts once the peer has confirmed the groups. Before its
 # first message, a publisher waits until each node has subscribed to broadcasts. By then it knows their groups too.
 
-ASK_AGAIN_S: Final = 0.2  # without an answer to a subscription; doubled each time
-ASK_AGAIN_MAX_S: Final = 2.0
+ASK_AGAIN: Final = Backoff(0.2, 2.0)  # without an answer to a subscription
 GROUPS_FIRST_S: Final = 1.0  # a peer that has not confirmed the groups by then may be unable to: it has too many topics
 
 
@@ -528,7 +528,7 @@ class PeerSubscription:
         for topic, unanswered in self._unanswered.items():
             if now >= unanswered.again_at:
                 self._subscription.subscribe(topic)
-                unanswered.wait_s = min(unanswered.wait_s * 2, ASK_AGAIN_MAX_S)
+                unanswered.wait_s = ASK_AGAIN.longer(unanswered.wait_s)
                 unanswered.again_at = now + unanswered.wait_s
 
     def _ask_for_broadcasts(self) -> None:
@@ -544,7 +544,7 @@ class PeerSubscription:
             self._subscription.subscribe(topic)
             self._asked[topic] = None
             if not self.feeds[topic].is_confirmed:
-                self._unanswered[topic] = _Unanswered(ASK_AGAIN_S, self._runtime.clock() + ASK_AGAIN_S)
+                self._unanswered[topic] = _Unanswered(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
 
     def close(self) -> None:
         self.go_away()

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from itertools import count
 from typing import Final
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.strong import (
     CommandRefused,
     GrantLease,
@@ -341,12 +342,10 @@ async def _until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> 
 
 # -- requests to the group ---------------------------------------------------------------------------------------------
 
-# how long to wait for an answer before asking another member; doubled each time for large requests
-ATTEMPT_S: Final = 1.0
-MOST_ATTEMPT_S: Final = 4.0  # the limit of that time for a single question, over the slowest links
+ATTEMPT: Final = Backoff(1.0)  # for an answer, before another member is asked; it grows only for large requests
+QUESTION: Final = Backoff(1.0, 4.0)  # the same for a single question; the longest is for the slowest links
 LOST_ATTEMPT_S: Final = 0.2  # the same for a member whose connection broke, if no other member is known
-RETRY_S: Final = 0.02  # between attempts while no leader is known; doubled each time
-RETRY_MAX_S: Final = 0.2
+RETRY: Final = Backoff(0.02, 0.2)  # between attempts while no leader is known
 NEVER: Final = float("inf")
 DOUBTED_S: Final = 0.3  # how long to ignore other members that name a leader whose connection has broken
 LISTED_S: Final = 5.0  # how long the registry may still list a member whose connection has broken
@@ -391,9 +390,9 @@ class GroupRequests:
             SubmitReads: [],
         }
         self._questions: dict[int, tuple[str, asyncio.Future[StrongMessage]]] = {}
-        self._question_s = ATTEMPT_S  # the timeout of a single question, adapted to the last answers
+        self._question_s = QUESTION.first_s  # the timeout of a single question, adapted to the last answers
         self._turn = 0
-        self._retry_s = RETRY_S
+        self._retry_s = RETRY.first_s
         # by node: when its connection broke; removed when the node is heard from again
         self._lost: dict[str, float] = {}
         self._is_closed: NetworkError | None = None
@@ -479,7 +478,7 @@ class GroupRequests:
     def _retry_later(self, requests: list[GroupRequest], make: Callable[[int, list[bytes]], MemberRequest]) -> None:
         if requests and self._is_closed is None:
             self._loop.call_later(self._retry_s, self._attempt, requests, make)
-            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+            self._retry_s = RETRY.longer(self._retry_s)
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
@@ -488,7 +487,7 @@ class GroupRequests:
         self._lost.pop(node_id, None)
         if isinstance(message, CommandResults) and message.ticket in self._attempts:
             attempt = self._attempts.pop(message.ticket)
-            self._leader, self._retry_s = node_id, RETRY_S
+            self._leader, self._retry_s = node_id, RETRY.first_s
             _resolve(attempt.requests, message.results)
         elif isinstance(message, CommandResults):
             _resolve(self.late.pop(message.ticket, []), message.results)
@@ -581,7 +580,7 @@ class GroupRequests:
 
     def _sought(self, answer: asyncio.Future[bytes]) -> None:
         if self._is_closed is None and isinstance(answer.exception(), MinorityPartition):
-            self._loop.call_later(RETRY_MAX_S, self._seek_leader)
+            self._loop.call_later(RETRY.longest_s, self._seek_leader)
         else:
             self._probe = None
 
@@ -602,7 +601,7 @@ class GroupRequests:
                     missed[target] = missing
             if not self._leader and (missing := self._missed_by_all(self.members(), missed)):
                 raise _majority_lost(missing, is_sent=True)
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RETRY.first_s)
         raise self._is_closed or _no_answer(is_sent=True)
 
     async def _ask_once(
@@ -618,10 +617,10 @@ class GroupRequests:
                 answer = await future
         except TimeoutError:
             self._forget_leader(target)
-            self._question_s = min(2 * self._question_s, MOST_ATTEMPT_S)
+            self._question_s = QUESTION.longer(self._question_s)
             return None
         else:
-            self._question_s = min(max(ATTEMPT_S, 2 * (self._clock() - began)), MOST_ATTEMPT_S)
+            self._question_s = max(QUESTION.first_s, QUESTION.longer(self._clock() - began))
             return answer
         finally:
             self._questions.pop(ticket, None)
@@ -641,7 +640,7 @@ class GroupRequests:
                     self.late[ticket] = attempt.requests
                     for request in waiting:
                         if len(request.data) > BATCH_BYTES:  # repeated copies of it would fill a slow link
-                            request.patience_s *= 2
+                            request.patience_s = ATTEMPT.longer(request.patience_s)
                 self._forget_leader(attempt.node_id)
                 self._attempt(waiting, attempt.make)
 
@@ -673,7 +672,7 @@ class GroupRequest:
 
     def __init__(self, data: bytes, deadline: float, future: asyncio.Future[bytes]) -> None:
         self.data, self.deadline, self.future = data, deadline, future
-        self.sent, self.patience_s = 0, ATTEMPT_S
+        self.sent, self.patience_s = 0, ATTEMPT.first_s
         self.missed: dict[str, Sequence[str]] = {}
         self.alone_since = NEVER
 
