@@ -25,7 +25,7 @@ WAIVER = re.compile(
     r"#\s*(type: ignore|noqa|pyright: ignore)(?P<codes>\[[\w\s,-]+\]|:\s*[A-Z]+\d+(,\s*[A-Z]+\d+)*)?(?P<reason>.*)"
 )
 SLEEPS = {"time.sleep", "asyncio.sleep", "sleep"}
-SIMULATOR = re.compile(r"\b(Simulation|VirtualLoop)\b|^from tests\.(testing|[\w.]+\.simulated)\b", re.MULTILINE)
+SIMULATOR = re.compile(r"\b(Simulation|VirtualLoop)\b|\bdirect\(|^from tests\.(testing|[\w.]+\.simulated)\b", re.M)
 PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are public names of named tuples
 PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
 LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
