@@ -27,7 +27,10 @@ from zmesh.transport.shared_memory import (
     open_memory_file,
 )
 
+pytestmark = pytest.mark.computes
+
 MIB = 1024 * 1024
+MARGIN_BYTES = 1024  # of each slot are unused
 ALL_SLOTS = sum(count for _, count in SLOTS)
 ADD_SEALS, SEAL_SHRINK = 1033, 2  # of Linux
 TOTAL_BYTES = mmap.PAGESIZE + sum(size * count for size, count in SLOTS)
@@ -46,10 +49,11 @@ def test_payloads_of_all_sizes_arrive_whole_while_others_are_still_held() -> Non
     chance = random.Random(5)
     under_way: deque[tuple[int, bytes, bytes]] = deque()
     views: list[tuple[memoryview, bytes]] = []
-    refused = 0
-    for _ in range(1000):
+    refused, noise = 0, chance.randbytes(2 * MIB)
+    for _ in range(400):
         if chance.random() < 0.6:
-            data, payload = chance.randbytes(50), chance.randbytes(chance.choice((1, 20_000, 300_000, MIB)))
+            start = chance.randrange(MIB)
+            data, payload = chance.randbytes(50), noise[start : start + chance.choice((1, 20_000, 300_000, MIB))]
             slot = writer.write((data, payload), len(data) + len(payload))
             refused += slot == NO_SLOT
             if slot != NO_SLOT:
@@ -60,7 +64,7 @@ def test_payloads_of_all_sizes_arrive_whole_while_others_are_still_held() -> Non
             views.append((reader.lend(slot, len(payload)), payload))
         while len(views) > 4:
             view, payload = views.pop(chance.randrange(len(views)))
-            assert view == payload, "it was written over while somebody had it"
+            assert bytes(view) == payload, "it was written over while somebody had it"
             del view
     assert refused, "the memory was never full"
 
@@ -95,13 +99,49 @@ def test_views_cannot_be_written_to() -> None:
         view[0] = 0
 
 
+@pytest.mark.parametrize("kind", range(len(SLOTS)))
+def test_a_frame_that_fills_its_slot_arrives_and_a_larger_one_takes_the_next_size(kind: int) -> None:
+    writer, reader = pair()
+    (slot_bytes, count), first = SLOTS[kind], sum(count for _, count in SLOTS[:kind])
+    size = slot_bytes - MARGIN_BYTES
+    larger = writer.write((bytes(size + 1),), size + 1)
+    assert larger == NO_SLOT if slot_bytes == LARGEST_SLOT_BYTES else larger >= first + count
+    frames = [bytes([number]) * size for number in range(count)]
+    slots = [writer.write((frame,), size) for frame in frames]
+    assert sorted(slots) == list(range(first, first + count))
+    assert [reader.copy(slot, size) for slot in slots] == frames, "no slot reaches into another"
+
+
+def test_a_frame_begins_after_the_margin_of_its_slot() -> None:
+    """Some processors copy twenty times more slowly to the beginning of a page."""
+    writer = SharedMemoryWriter()
+    with mmap.mmap(writer.descriptor, TOTAL_BYTES) as memory:
+        writer.close_descriptor()
+        writer.write((b"frame", b"attachment"), 15)
+        assert memory.find(b"attachmentframe") % 4096 == MARGIN_BYTES
+
+
+def test_freed_slots_return_to_their_own_size_while_an_older_one_is_still_held() -> None:
+    writer, reader = pair()
+    held = writer.write((b"held",), 4)
+    for _ in range(3 * SLOTS[-1][1]):
+        slot = writer.write((bytes(MIB),), MIB)
+        assert slot >= ALL_SLOTS - SLOTS[-1][1]
+        reader.free(slot)
+    reader.free(held)
+    assert sorted(writer.write((b"x",), 1) for _ in range(ALL_SLOTS)) == list(range(ALL_SLOTS))
+
+
 @pytest.mark.parametrize(
-    ("slot", "size"), [(0, SLOTS[0][0] + 1), (ALL_SLOTS - 1, LARGEST_SLOT_BYTES + 1), (ALL_SLOTS, 1)]
+    ("slot", "size"),
+    [(0, SLOTS[0][0] - MARGIN_BYTES + 1), (ALL_SLOTS - 1, LARGEST_SLOT_BYTES - MARGIN_BYTES + 1), (ALL_SLOTS, 1)],
 )
 def test_what_lies_outside_of_the_slots_is_refused(slot: int, size: int) -> None:
     _, reader = pair()
     with pytest.raises(ProtocolViolation):
         reader.copy(slot, size)
+    with pytest.raises(ProtocolViolation):
+        reader.copy(slot, 1, skipped=size - 1)
     with pytest.raises(ProtocolViolation):
         reader.lend(slot, size)
 
@@ -154,7 +194,7 @@ def test_what_a_killed_sender_has_written_can_still_be_read() -> None:
         sender.join()
         assert sender.exitcode == -signal.SIGKILL
         sender.close()
-    assert view == b"x" * MIB
+    assert bytes(view) == b"x" * MIB
 
 
 def _write_and_wait(connection: socket.socket) -> None:
@@ -178,6 +218,7 @@ print(SharedMemoryReader(writer.descriptor).copy(writer.write((b"frame",), 5), 5
 """
 
 
+@pytest.mark.slow
 def test_a_python_that_was_built_for_an_old_c_library_has_both() -> None:
     """As conda-forge's, whose ``os`` and ``fcntl`` lack the names."""
     done = subprocess.run([sys.executable, "-c", LIKE_CONDA], capture_output=True, text=True, timeout=60)

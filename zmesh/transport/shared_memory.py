@@ -116,10 +116,11 @@ class SharedMemoryWriter:
         self._free[_KINDS[slot]].append(slot)
 
     def _release_all(self) -> None:
-        used, self._used = self._used, deque()
-        for slot in used:
+        used = self._used  # changed in place, because ``write`` appends to it afterwards
+        for _ in range(len(used)):
+            slot = used.popleft()
             if self._memory[slot]:
-                self._used.append(slot)
+                used.append(slot)
             else:
                 self._release(slot)
 
