@@ -261,6 +261,8 @@ class ZapHandler:
             admitted = self.allowed.by_key(held.key)
             answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
             self._answer(held.request, *answer)
+        if settled:
+            self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
 
     def _decide(self, frames: list[bytes]) -> tuple[bytes, bytes] | None:
         """The answer, or None to hold the request."""
@@ -341,6 +343,7 @@ class ListenerMonitor:
         incidents: IncidentLog,
         has_admitted: Callable[[str], bool],
         on_closed: Callable[[int], None],
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """``has_admitted`` is the method of ``ZapHandler``.
 
@@ -351,6 +354,7 @@ class ListenerMonitor:
         self._incidents = incidents
         self.has_admitted = has_admitted
         self._on_closed = on_closed
+        self._clock = clock
         self._addresses: dict[int, str] = {}  # of the open connections, by file descriptor
         self._unproven: set[int] = set()  # connections without a reported handshake
         self._failure: MonitorEvent | None = None
@@ -390,7 +394,7 @@ class ListenerMonitor:
         be read. On a busy machine, their handshake may take longer than libzmq allows. And they may look for the node
         that had this port before.
         """
-        long_ago = time.monotonic() - QUIET_S
+        long_ago = self._clock() - QUIET_S
         for address in [address for address, (at, _) in self.unfinished.items() if at <= long_ago]:
             _, what = self.unfinished.pop(address)
             if not (self.has_admitted(address) or any(map(self.has_admitted, addresses_beside(address)))):
@@ -419,7 +423,7 @@ class ListenerMonitor:
 
     def note_unfinished(self, address: str, what: tuple[IncidentKind, str]) -> None:
         if len(self.unfinished) < MAX_UNFINISHED:
-            self.unfinished.setdefault(address, (time.monotonic(), what))
+            self.unfinished.setdefault(address, (self._clock(), what))
 
     def _report(self, kind: IncidentKind, what: str, address: str) -> None:
         reason = f"a connection from {address or UNKNOWN} to port {self._port} was refused: {what}"
