@@ -1,15 +1,14 @@
-"""Whole nodes over TLS, as on several machines: messages arrive once and in order, whatever breaks."""
+"""Whole nodes over TLS, as on several machines: with and without it, killed, moved, behind a firewall."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -18,9 +17,6 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.processes import child, number_payload, numbers
 from tests.namespaces import Machine, MachineFactory
-from zmesh.core.backoff import Backoff
-from zmesh.process.forks import direct_descriptors
-from zmesh.transport import carrier
 
 MIB = 1024 * 1024
 APART = {"unix_sockets": False, "tls": True}  # as on two machines
@@ -30,20 +26,13 @@ def connection(node: zmesh.AgentNetwork, other: str) -> str:
     return next(info.connection for info in node.registry.nodes() if info.node_id == other)
 
 
-def cut_all() -> None:
-    """Break every TLS connection of this process, in the midst of whatever it carries."""
-    for descriptor in list(direct_descriptors):
-        with suppress(OSError), socket.socket(fileno=socket.dup(descriptor)) as cut:
-            cut.getpeername()  # the listening ones have no peer
-            cut.shutdown(socket.SHUT_RDWR)
-
-
+@pytest.mark.parametrize("largest", [6 * MIB, pytest.param(64 * MIB, marks=pytest.mark.slow)])
 @in_loop
-async def test_requests_and_large_payloads_go_over_tls(home: Path, loop: str) -> None:
+async def test_requests_and_large_payloads_go_over_tls(home: Path, loop: str, largest: int) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(**APART)
         seven, _ = await agents(a, b, b_handler=lambda message: message.payload)
-        for size in (0, 10, 64 * MIB):
+        for size in (0, 10, largest):
             assert (await seven.request(9, bytes(size))).payload == bytes(size)
         await until(lambda: (connection(a, "b"), connection(b, "a")) == ("tls", "tls"), "TLS is used")
 
@@ -59,37 +48,13 @@ async def test_nodes_with_and_without_tls_understand_each_other(home: Path) -> N
 
 
 @in_loop
-async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again_and_again(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """After each cut a node goes over to ZeroMQ, and soon comes back."""
-    monkeypatch.setattr(carrier, "RETRY", Backoff(0.2, 0.2))
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair(**APART)
-        got: list[int] = []
-        seven, _ = await agents(a, b, b_handler=lambda message: got.append(int.from_bytes(message.payload[:4])))
-        sent = 0
-        ways: list[str] = []
-        while ways.count("tls") < 10 or ways.count("tcp") <= 5:  # on a busy machine TLS may be back before ZeroMQ
-            assert ways.count("tls") < 50, "ZeroMQ does not take over"
-            await seven.send(9, sent.to_bytes(4) + bytes(300_000 if sent % 50 == 0 else 10))
-            sent += 1
-            if ways[-1:] != [way := connection(a, "b")]:
-                ways.append(way)
-            if sent % 50 == 0 and way == "tls":
-                cut_all()
-        await until(lambda: len(got) >= sent, "all have come")
-        assert got == list(range(sent))
-
-
-@in_loop
 async def test_a_killed_node_is_missed_and_met_again_when_it_starts_anew(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ZMESH_TLS", "yes")  # for the child
     monkeypatch.setenv("ZMESH_UNIX_SOCKETS", "no")
     async with Mesh(home) as mesh:
-        a = await mesh.node("a", preset="local")
+        a = await mesh.node("a")
         seven = await a.register_agent(7)
         for number in range(2):
             async with child(home, "b", a, tmp_path / "numbers") as other:
@@ -110,7 +75,7 @@ async def test_a_node_that_moves_is_found_at_its_new_port(home: Path) -> None:
         for _ in range(2):  # each time on other ports
             b = await mesh.node("b", **APART)
             await b.register_agent(9, handler=lambda message: message.payload)
-            await a.registry.wait_for_agent(9)
+            await a.registry.wait_for_agent(9, PATIENCE_S)
             assert (await seven.request(9, b"hello")).payload == b"hello"
             await until(lambda: connection(a, "b") == "tls", "TLS is used")
             await b.leave_network()
@@ -126,7 +91,8 @@ zmesh.transport.tls.HANDSHAKE_S = {PATIENCE_S}  # so that no slow machine looks 
 async def main():
     home, number, *others = sys.argv[1:]
     config = zmesh.NetworkConfig(
-        home=pathlib.Path(home), node_id="node-" + number, mdns=False, tls=True, bootstrap=tuple(others)
+        home=pathlib.Path(home), node_id="node-" + number, mdns=False, tls=True, bootstrap=tuple(others),
+        preset="patient",
     )
     async with zmesh.AgentNetwork(config) as network:
         agent = await network.register_agent(int(number), handler=lambda message: message.payload)

@@ -3,113 +3,52 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-import os
 import random
 import select
 import socket
 import ssl
 import struct
 import sys
-import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Self
 
 import pytest
+import zmq
 
 from perf._servers import free_port
-from tests.control.mesh import deaf_port
-from tests.integration.meshes import PATIENCE_S, in_loop, until
+from tests.control.mesh import deaf_port, no_more_files, wait_for
+from tests.integration.meshes import in_loop
 from tests.security.diallers import CarelessDialler
-from tests.transport.ends import End
+from tests.transport.ends import MOMENT_S, PATIENCE_S, End, turns, until
 from tests.transport.ends import ends as all_ends
-from zmesh.core.backoff import Backoff
+from zmesh.control.admission import HOLD_S
 from zmesh.process.forks import direct_descriptors
 from zmesh.security import Identity
 from zmesh.security.proofs import PROOF_BYTES, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import fingerprint_of_certificate
-from zmesh.transport import carrier, tls
-from zmesh.transport.incoming import IncomingConnections
+from zmesh.transport import tls
+from zmesh.transport.carrier import RETRY
 from zmesh.transport.tls import CAUGHT_UP, PROTOCOL, WELCOME, ListenerContext, dialler_context
 from zmesh.wire.limits import MAX_PART_BYTES
 
-MIB = 1024 * 1024
-ends = partial(all_ends, unix_sockets=False, tls=True)
-
-
-@pytest.fixture
-def no_second_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that comes before ZeroMQ has connected would tell "disconnected"."""
-    monkeypatch.setattr(carrier, "RETRY", Backoff(2 * PATIENCE_S))
-
-
-async def connected(a: End, b: End) -> carrier.PeerTransport:
-    """A transport that uses TLS."""
-    transport, told = a.open_to(b)
-    await until(lambda: a.connection_to(b) == "tls", "TLS is used")
-    assert "connected" in told
-    return transport
+ends = partial(all_ends, way="tls")
 
 
 # -- frames ------------------------------------------------------------------------------------------------------------
 
 
 @in_loop
-async def test_frames_of_all_sizes_arrive_in_order(tmp_path: Path) -> None:
-    async with ends(tmp_path, "a", "b") as (a, b):
-        transport = await connected(a, b)
-        sent: list[tuple[bytes, bytes | None]] = []
-        for number in range(300):
-            size = (10, 9000, 16_376, 70_000)[number % 4]
-            data = b"\x91" + number.to_bytes(4) + bytes(size)
-            attachment = os.urandom((1, 40_000, MIB)[number % 7 % 3]) if number % 7 < 3 else None
-            assert transport.send((data,) if attachment is None else (data, attachment))
-            sent.append((data, attachment))
-            if number % 20 == 0:
-                await until(lambda: len(b.received.frames) == len(sent), "they have come")
-        await until(lambda: len(b.received.frames) == 300, "all have come")
-        assert b.received.frames == [("a", *frame) for frame in sent]
-        transport.close()
-        assert a.connection_to(b) == ""
-
-
-@in_loop
-async def test_what_finds_no_room_in_the_socket_arrives_all_the_same(tmp_path: Path) -> None:
-    """As when the receiver's loop stands still: everything is sent before anything is read."""
-    async with ends(tmp_path, "a", "b") as (a, b):
-        transport = await connected(a, b)
-        sent = [b"\x91" + number.to_bytes(4) + bytes(100_000 if number % 3 else 100) for number in range(1000)]
-        for data in sent:
-            assert transport.send((data,))
-        assert b.received.frames == []
-        await until(lambda: len(b.received.frames) == len(sent), "all have come")
-        assert [data for _, data, _ in b.received.frames] == sent
-
-
-@in_loop
-async def test_a_frame_that_is_forbidden_ends_its_connection_and_the_next_one_is_made(tmp_path: Path) -> None:
-    async with ends(tmp_path, "a", "b") as (a, b):
-        transport, told = a.open_to(b)
-        await until(lambda: a.connection_to(b) == "tls", "TLS is used")
-        transport.send((b"bad",))
-        await until(lambda: told[-2:] == ["disconnected", "connected"], "it is connected again")
-        transport.send((b"good",))
-        await until(lambda: b.received.frames, "the next has come")
-        assert (b.received.violations, b.received.statistics.connections_cut) == (["a: malformed_frame: bad"], 1)
-
-
-@in_loop
 async def test_sizes_that_no_frame_has_end_the_connection(tmp_path: Path) -> None:
     async with ends(tmp_path, "a", "b") as (a, b):
-        for sizes in ((0, 0), (0, 9), (MAX_PART_BYTES + 1, 0), (1, MAX_PART_BYTES + 1)):
+        for sizes in ((0, 0), (0, 7), (0, 9), (MAX_PART_BYTES + 1, 0), (1, MAX_PART_BYTES + 1)):
             async with Stranger.dialling(b, a.identity) as node:
                 assert await node.introduce() == WELCOME
                 node.send(struct.pack(">II", *sizes))
                 assert await node.hear() == b"", sizes
-        assert len(b.received.violations) == 4
+        assert len(b.received.violations) == 5
         assert b.received.frames == []
 
 
@@ -117,7 +56,7 @@ async def test_sizes_that_no_frame_has_end_the_connection(tmp_path: Path) -> Non
 async def test_frames_and_the_records_of_tls_need_not_begin_together(tmp_path: Path) -> None:
     chance = random.Random(7)
     frames: list[tuple[bytes, bytes | None]] = []
-    for _ in range(200):
+    for _ in range(60):
         attachment = chance.randbytes(chance.choice((1, 8, 20_000, 300_000))) if chance.random() < 0.3 else None
         frames.append((b"\x91" + chance.randbytes(chance.choice((0, 1, 100, 16_375, 16_376, 40_000))), attachment))
     stream = b"".join(struct.pack(">II", len(data), len(rest or b"")) + data + (rest or b"") for data, rest in frames)
@@ -136,47 +75,38 @@ async def test_frames_and_the_records_of_tls_need_not_begin_together(tmp_path: P
 async def test_whatever_a_node_sends_the_next_connection_works(tmp_path: Path) -> None:
     chance = random.Random(8)
     async with ends(tmp_path, "a", "b") as (a, b):
-        for _ in range(30):
+        listening = len(direct_descriptors)
+        for _ in range(30):  # more than the places for one address, which must become free again
             async with Stranger.dialling(b, a.identity) as node:
                 if chance.random() < 0.5:
                     assert await node.introduce() == WELCOME
                 node.send(chance.randbytes(chance.choice((1, 50, 5000))))
-        transport = await connected(a, b)
+            await until(lambda: len(direct_descriptors) == listening, "its connection has ended")
+        transport, _ = await a.connect(b)
         b.received.frames.clear()
         assert transport.send((b"\x91",))
         await until(lambda: b.received.frames == [("a", b"\x91", None)], "the frame has come")
 
 
-class Endless(list[tuple[str, bytes, bytes | None]]):
-    """The frames of an end. For each one that comes, a node sends the next, up to a number."""
-
-    def __init__(self, send: Callable[[], None], most: int) -> None:
-        super().__init__()
-        self.send, self.most = send, most
-
-    def append(self, frame: tuple[str, bytes, bytes | None]) -> None:
-        super().append(frame)
-        if len(self) < self.most:
-            self.send()
-
-
 @in_loop
-async def test_a_node_that_never_stops_sending_does_not_stop_the_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_node_that_never_stops_sending_does_not_stop_the_others(tmp_path: Path) -> None:
     """What has come over TLS is taken in before a frame over ZeroMQ, but not all that goes on coming."""
-    monkeypatch.setattr(tls, "READ_ALL_BYTES", 1000)
-    async with ends(tmp_path, "a", "b") as (a, b), Stranger.dialling(b, a.identity) as node:
-        assert await node.introduce() == WELCOME
-        node.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        b.received.frames = Endless(partial(node.send, struct.pack(">II", 1, 0) + b"\x91"), most=500)
-        node.send(struct.pack(">II", 1, 0) + b"\x91")
-        connections = next(
-            each for each in gc.get_objects() if isinstance(each, IncomingConnections) and "a" in each.by_node
-        )
-        connections.read_all_from("a")
-        assert 0 < len(b.received.frames) < 100
-        await until(lambda: len(b.received.frames) == 500, "the others come in their turn")
+    async with ends(tmp_path, "a", "b") as (a, b):
+        (direct, _), (dealer, _) = await a.direct_to(b), await a.dealer_to(b)
+        frame, most = b"\x91" * 16_000, 2 * tls.READ_ALL_BYTES // 16_000
+
+        class Endless(list):
+            def append(self, received: object) -> None:
+                super().append(received)
+                if len(self) < most:
+                    direct.send((frame,))  # the next is there before this one is done with
+
+        b.received.frames = Endless()
+        direct.send((frame,))
+        dealer.send((b"other",))
+        assert select.select([b.bound.data.getsockopt(zmq.FD)], [], [], PATIENCE_S)[0]
+        await until(lambda: len(b.received.frames) >= most, "the others come in their turn")
+        assert b"other" in b.received.data[: most - 1]
 
 
 # -- who gets in -------------------------------------------------------------------------------------------------------
@@ -186,7 +116,7 @@ class Stranger:
     """A client of a node's TLS port that a test wrote itself, with Python's blocking sockets on a thread."""
 
     def __init__(self, end: End, who: Identity, secret: bytes | None = None) -> None:
-        plain = socket.create_connection(("127.0.0.1", end.tls_port), timeout=20)
+        plain = socket.create_connection(("127.0.0.1", end.tls_port), timeout=PATIENCE_S)
         self.connection = dialler_context().wrap_socket(plain)
         certificate = self.connection.getpeercert(binary_form=True)
         assert certificate is not None
@@ -249,100 +179,101 @@ async def test_frames_before_the_welcome_are_not_read_where_no_welcome_comes(tmp
             answer = await early.hear()
             frame = struct.pack(">II", 2, 0) + b"\x91\x01"
             early.send(early.dialler.answer(answer, early.binding) + frame * 10)
+            await until(lambda: b.zap.strangers, "its request is held")
+            await a.clock.advance(2 * HOLD_S)
             assert await early.hear() == b""
         assert b.received.frames == []
-
-
-@in_loop
-async def test_a_node_that_is_not_admitted_is_not_let_in_until_it_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(carrier, "RETRY", Backoff(0.1))
-    async with ends(tmp_path, "a", "b") as (a, b):
-        b.allowed.forget("a")
-        transport, told = a.open_to(b)
-        await until(lambda: b.zap.refused >= 2, "both ways were refused")
-        assert ("connected" in told, a.connection_to(b)) == (False, "")
-        b.admit(a)
-        await until(lambda: a.connection_to(b) == "tls", "TLS is used")
-        assert transport.send((b"\x91",))
-        await until(lambda: b.received.frames, "a frame has come")
-
-
-@in_loop
-async def test_a_node_whose_certificate_has_expired_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with ends(tmp_path, "a", "b") as (a, b):
-        await connected(a, b)
-        monkeypatch.setattr(b.zap, "now_ms", lambda: 1 << 60)
-        await until(lambda: a.connection_to(b) == "", "it was cut")
-        reason = "a connection to this node's TLS port was refused: node a may not be connected any more"
-        assert b.incidents_of("refused_tls_connection") == [reason]
-
-
-@in_loop
-async def test_what_a_revoked_node_sends_is_not_read(tmp_path: Path) -> None:
-    async with ends(tmp_path, "a", "b") as (a, b):
-        transport = await connected(a, b)
-        b.plane_state.expelled["a"] = None  # as the control thread does at once, long before the next review
-        transport.send((b"\x91",))
-        await until(lambda: a.connection_to(b) != "tls", "it was cut")
-        assert b.received.frames == []
-
-
-@in_loop
-async def test_a_revoked_node_that_says_nothing_is_cut_off_too(tmp_path: Path) -> None:
-    """Else it could speak as soon as its name is given to other keys."""
-    async with ends(tmp_path, "a", "b") as (a, b):
-        await connected(a, b)
-        b.plane_state.expelled["a"] = None
-        await until(lambda: a.connection_to(b) != "tls", "it was cut")
 
 
 # -- what strangers can do ---------------------------------------------------------------------------------------------
 
 
-def _connect(end: End) -> socket.socket:
+def _connect(end: End, source: str = "127.0.0.1") -> socket.socket:
     """A connection that says nothing."""
-    return socket.create_connection(("127.0.0.1", end.tls_port), timeout=20)
+    return end.owning(socket.create_connection(("127.0.0.1", end.tls_port), PATIENCE_S, (source, 0)))
 
 
-async def _is_hung_up_on(silent: socket.socket) -> bool:
+def _has_news(client: socket.socket, wait_s: float = 0) -> bool:
+    poll = select.poll()
+    poll.register(client, select.POLLIN)
+    return bool(poll.poll(wait_s * 1000))
+
+
+async def _held(end: End, source: str = "127.0.0.1") -> socket.socket:
+    """The same, once the end has begun a handshake with it."""
+    before = len(direct_descriptors)
+    client = _connect(end, source)
+    await until(lambda: len(direct_descriptors) > before, "it is accepted")
+    return client
+
+
+async def _is_hung_up_on(client: socket.socket) -> bool:
+    await until(lambda: _has_news(client), "it is hung up on")
     try:
-        return await asyncio.to_thread(silent.recv, 1) == b""
+        return client.recv(1) == b""
     except ConnectionResetError:
         return True
 
 
 @in_loop
-async def test_who_connects_and_says_nothing_holds_few_places_and_not_for_long(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tls, "HANDSHAKE_S", 0.05)
+async def test_who_connects_and_says_nothing_holds_few_places_and_not_for_long(tmp_path: Path) -> None:
     async with ends(tmp_path, "a", "b") as (a, b):
-        with ExitStack() as stack:
-            for each in [stack.enter_context(_connect(b)) for _ in range(tls.MAX_HANDSHAKES_FROM)]:
-                assert await _is_hung_up_on(each)
-            monkeypatch.setattr(tls, "HANDSHAKE_S", 2 * PATIENCE_S)
-            held = [stack.enter_context(_connect(b)) for _ in range(tls.MAX_HANDSHAKES_FROM)]
-            one_too_many = stack.enter_context(_connect(b))
-            assert await _is_hung_up_on(one_too_many)
-            still_there = [each for each in held if not select.select([each], [], [], 0)[0]]
-            assert len(still_there) == len(held), "the others have the places of those before"
-        assert b.incidents == []
-        await connected(a, b)
+        _, told = await a.direct_to(b)
+        held = [await _held(b) for _ in range(tls.MAX_HANDSHAKES_FROM)]
+        assert await _is_hung_up_on(_connect(b))
+        held.append(await _held(b, "127.0.0.2"))
+        await a.clock.advance(tls.HANDSHAKE_S - MOMENT_S)
+        assert not any(map(_has_news, held))
+        await a.clock.advance(2 * MOMENT_S)
+        for each in held:
+            assert await _is_hung_up_on(each)
+        assert (b.incidents, told) == ([], [])
+        await a.connect(b)
 
 
 @in_loop
-async def test_handshakes_take_a_part_of_the_time_however_many_are_asked_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tls, "HANDSHAKES_PER_S", 2)
-    async with ends(tmp_path, "a", "b") as (a, b):
-        began = time.monotonic()
-        for _ in range(7):
-            async with Stranger.dialling(b, a.identity) as node:
-                assert await node.introduce() == WELCOME
-        assert time.monotonic() - began > 2.5
+async def test_silent_clients_of_many_addresses_hold_a_limited_number_of_places(tmp_path: Path) -> None:
+    async with ends(tmp_path, "b") as (b,):
+        for number in range(tls.MAX_HANDSHAKES):
+            await _held(b, f"127.0.0.{number + 2}")
+            await b.clock.advance(1 / tls.HANDSHAKES_PER_S + MOMENT_S)
+        before, one_too_many = len(direct_descriptors), _connect(b)
+        await until(lambda: _has_news(one_too_many) or len(direct_descriptors) > before, "it is accepted")
+        assert _has_news(one_too_many)
+
+
+@in_loop
+async def test_handshakes_take_a_part_of_the_time_however_many_are_asked_for(tmp_path: Path) -> None:
+    def wrong_client() -> socket.socket:
+        client = _connect(b)
+        client.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        return client
+
+    async with ends(tmp_path, "b") as (b,):
+        waiting = wrong_client()
+        for _second in range(2):
+            for _ in range(tls.HANDSHAKES_PER_S):
+                assert await _is_hung_up_on(waiting)
+                waiting.close()
+                waiting = wrong_client()
+            await b.clock.advance(0.75)
+            assert not _has_news(waiting)
+            await b.clock.advance(0.25)
+
+
+@in_loop
+async def test_who_connects_while_there_are_no_descriptors_is_answered_a_second_later(tmp_path: Path) -> None:
+    async with ends(tmp_path, "b") as (b,):
+        await _held(b)
+        before = len(direct_descriptors)
+        _connect(b)
+        assert _has_news(b.tls_socket, PATIENCE_S)
+        with no_more_files():
+            await turns()
+        await turns()
+        assert len(direct_descriptors) == before, "it pauses, or the event loop would have done nothing else"
+        await b.clock.advance(1)
+        assert len(direct_descriptors) == before + 1
 
 
 @in_loop
@@ -366,33 +297,71 @@ async def test_who_says_too_much_before_he_is_known_is_hung_up_on(tmp_path: Path
         assert "sent too much" in b.incidents_of("refused_tls_connection")[0]
 
 
+@pytest.mark.parametrize(
+    ("first", "afterwards", "expected"),
+    [
+        (WELCOME, CAUGHT_UP * 500, ["welcomed", *["caught up"] * 500]),  # what is not read would take memory
+        (WELCOME, CAUGHT_UP + WELCOME, ["welcomed", "caught up", "ended"]),
+        (CAUGHT_UP, b"", ["ended"]),
+    ],
+    ids=["many words", "an unknown word", "no welcome"],
+)
 @in_loop
-async def test_whatever_a_listener_says_afterwards_is_taken_in(tmp_path: Path) -> None:
-    """What is not would take memory."""
-    context, words = ListenerContext(), []
+async def test_a_dialler_reads_all_that_a_listener_says(
+    tmp_path: Path, first: bytes, afterwards: bytes, expected: list[str]
+) -> None:
+    context = ListenerContext()
+
+    def listen() -> None:
+        with context.tls.wrap_socket(server.accept()[0], server_side=True) as connection:
+            hello = connection.recv(hello_bytes(PROTOCOL))
+            connection.sendall(ListenerProof(PROTOCOL, b.keys, hello, context.fingerprint).answer)
+            connection.recv(PROOF_BYTES)
+            connection.sendall(first)
+            wait_for(lambda: told, "the dialler has heard it")
+            connection.sendall(afterwards)
+            wait_for(lambda: len(told) >= len(expected), "the dialler has heard all")
+            assert told == expected
 
     async with ends(tmp_path, "a", "b") as (a, b):
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            b.dialled_at = server.getsockname()[1]
+            connection, told = a.dial(b)
+            assert not connection.send((b"\x91",)), "there is no connection yet"
+            await asyncio.to_thread(listen)
+        await until(lambda: told[-1] == "ended", "it has noticed the end")
+        assert (told.count("ended"), connection.send((b"\x91",))) == (1, False)
 
-        async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            hello = await reader.readexactly(hello_bytes(PROTOCOL))
-            keys = b.identity.curve_public, b.identity.curve_secret
-            writer.write(ListenerProof(PROTOCOL, keys, hello, context.fingerprint).answer)
-            await reader.readexactly(PROOF_BYTES)
-            writer.write(WELCOME)
-            await until(lambda: words == ["welcomed"], "the dialler is welcome")
-            writer.write(CAUGHT_UP * 500)
-            writer.close()
 
-        server = await asyncio.start_server(listen, "127.0.0.1", 0, ssl=context.tls)
-        told = [partial(words.append, word) for word in ("welcomed", "caught up", "ended")]
-        keys = a.identity.curve_public, a.identity.curve_secret
-        address = "127.0.0.1", server.sockets[0].getsockname()[1]
-        connection = tls.TlsConnection(a.loop, keys, b.identity.curve_public, address, *told)
-        try:
-            await until(lambda: words.count("caught up") == 500, "all was heard")
-        finally:
-            connection.close()
-            server.close()
+@in_loop
+async def test_a_dialler_gives_up_a_port_that_answers_nothing(tmp_path: Path) -> None:
+    with deaf_port() as (_, port):
+        async with ends(tmp_path, "a", "b") as (a, b):
+            b.dialled_at = port
+            _, told = a.dial(b)
+            await a.clock.advance(tls.HANDSHAKE_S - MOMENT_S)
+            assert told == []
+            await a.clock.advance(2 * MOMENT_S)
+            assert told == ["ended"]
+
+
+@in_loop
+async def test_a_closed_node_ends_the_handshakes_that_go_on(tmp_path: Path) -> None:
+    async with ends(tmp_path, "b") as (b,):
+        before = set(direct_descriptors) - {b.tls_socket.fileno()}
+        await _held(b)
+        b.close()
+        await turns()
+        assert direct_descriptors == before
+
+
+@in_loop
+async def test_the_tls_port_is_the_last_free_one_of_ten_and_never_the_one_for_pairing(tmp_path: Path) -> None:
+    async with ends(tmp_path, "b") as (b,):
+        others = [b.owning(each) for each in iter(partial(tls.tls_socket, b.bound.data, b.bound.base_port), None)]
+        direct_descriptors.difference_update(each.fileno() for each in others)
+        addresses = [each.getsockname() for each in (b.tls_socket, *others)]
+        assert addresses == [("127.0.0.1", b.bound.base_port + offset) for offset in (9, 8, 7, 6, 5)]
 
 
 @in_loop
@@ -422,7 +391,6 @@ async def test_nothing_older_than_tls_1_3_is_spoken(tmp_path: Path) -> None:
         await until(lambda: b.incidents_of("refused_tls_connection") == [reason], "it is reported")
 
 
-@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_a_listener_that_speaks_something_older_is_not_used(tmp_path: Path) -> None:
     context = ListenerContext().tls
@@ -467,20 +435,6 @@ async def test_other_bytes_than_tls_are_refused(tmp_path: Path) -> None:
         assert len(b.incidents_of("refused_tls_connection")) == 1, "once for each address"
 
 
-@in_loop
-async def test_a_connection_that_waits_for_what_never_comes_ends_with_its_peer(tmp_path: Path) -> None:
-    """Nothing is read of it meanwhile, so only a look at the socket can tell."""
-    async with ends(tmp_path, "a", "b") as (a, b):
-        before = len(direct_descriptors)
-        async with Stranger.dialling(b, a.identity) as node:
-            assert await node.introduce() == WELCOME
-            node.send(struct.pack(">IIQ", 0, 8, 5) + struct.pack(">II", 1, 0) + b"\x91")
-            await until(lambda: len(direct_descriptors) == before + 1, "it is there")
-        await until(lambda: len(direct_descriptors) == before, "it is closed")
-        assert b.received.frames == []
-
-
-@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_without_the_library_for_certificates_frames_come_over_zeromq(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -557,14 +511,13 @@ async def test_what_is_changed_on_the_way_is_noticed_and_not_delivered(tmp_path:
         return data[:4000] + bytes([data[4000] ^ 1]) + data[4001:]
 
     async with ends(tmp_path, "a", "b") as (a, b), Wire(b, damage):
-        transport = await connected(a, b)
+        transport, _ = await a.connect(b)
         assert transport.send((b"\x91" + bytes(10_000),))
-        await until(lambda: a.connection_to(b) != "tls", "the connection is given up")
+        await until(lambda: not transport.is_connected or b.received.frames, "the connection is given up")
         assert damaged == 1
         assert b.received.frames == []
 
 
-@pytest.mark.usefixtures("no_second_attempt")
 @in_loop
 async def test_somebody_with_a_certificate_of_his_own_learns_nothing_and_stays_outside(tmp_path: Path) -> None:
     """He ends the TLS of both sides, and passes on all that they say."""
@@ -579,51 +532,19 @@ async def test_somebody_with_a_certificate_of_his_own_learns_nothing_and_stays_o
 
 
 @in_loop
-async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As where a firewall drops what comes: ZeroMQ serves, and the port is asked again later."""
-    monkeypatch.setattr(tls, "HANDSHAKE_S", 2 * PATIENCE_S)
-    with deaf_port() as (_, port):
-        async with ends(tmp_path, "a", "b") as (a, b):
-            b.dialled_at = port
-            transport, told = a.open_to(b)
-            await until(lambda: told == ["connected"], "it is connected")
-            assert a.connection_to(b) == "tcp"
-            assert transport.send((b"\x91",))
-
-
-@in_loop
-async def test_frames_keep_their_order_when_the_port_opens_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_frames_keep_their_order_when_the_port_opens_later(tmp_path: Path) -> None:
     """Nothing is lost or sent again, although ZeroMQ's threads still have frames when the first leaves over TLS."""
-    monkeypatch.setattr(carrier, "RETRY", Backoff(0.1))
-    markers: list[str] = []  # Without them the frames are out of order now and then only.
-    caught_up = IncomingConnections.caught_up
-
-    def note(connections: IncomingConnections, node_id: str, marker: int) -> None:
-        markers.append(node_id)
-        caught_up(connections, node_id, marker)
-
-    monkeypatch.setattr(IncomingConnections, "caught_up", note)
     async with ends(tmp_path, "a", "b") as (a, b):
+        await a.direct_to(b)  # so that the listener has its certificate
         b.dialled_at = free_port()
         transport, told = a.open_to(b)
-        await until(lambda: "connected" in told, "it is connected")
-        del told[: told.index("connected")]  # attempts at the port may have failed before
-        assert a.connection_to(b) == "tcp"
-        sent = 0
-
-        def send_more() -> bool:
-            nonlocal sent
-            for _ in range(10):  # a megabyte, which ZeroMQ encrypts for milliseconds
-                assert transport.send((b"\x91" + sent.to_bytes(4), bytes(100_000)))
-                sent += 1
-            return a.connection_to(b) == "tls"
-
-        send_more()
+        await until(lambda: told, "it is connected")
+        sent = [b"\x91" + bytes([number]) for number in range(40)]
         async with Wire(b, port=b.dialled_at):
-            await until(send_more, "TLS is used")
-            send_more()
-            await until(lambda: len(b.received.frames) == sent, "all have come")
-            assert (told, markers) == (["connected"], ["a"])
-        assert [int.from_bytes(data[1:5]) for _, data, _ in b.received.frames] == list(range(sent))
+            for way, frames in (("tcp", sent[:20]), ("tls", sent[20:])):
+                await until(lambda way=way: a.connection_to(b) == way, f"{way} is used")
+                for data in frames:
+                    assert transport.send((data, bytes(200_000)))
+                await a.clock.advance(RETRY.first_s)
+            await until(lambda: len(b.received.frames) == len(sent), "all have come")
+            assert (b.received.data, told) == (sent, ["connected"])

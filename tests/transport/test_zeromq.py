@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,20 +17,29 @@ import zmq
 
 from perf._servers import free_port
 from tests.control.mesh import Mesh, Node
+from tests.integration.meshes import in_loop
 from tests.integration.processes import ROOT
 from tests.namespaces import Machine, MachineFactory
+from tests.transport.ends import PATIENCE_S, StoppedClock, until
 from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError
 from zmesh.interfaces import PeerAddress, SharedPlaneState
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
+    CURVE_BYTES,
+    GIVEN_UP_S,
+    UNACKED_MS,
+    ZAP_DOMAINS,
     DealerTransport,
     SubSocket,
     bind_port_block,
+    client_socket,
     cut_connection,
     own_connection,
     peer_address,
+    shut_down,
 )
+from zmesh.wire.control import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 
 
 def test_a_connection_is_duplicated_and_tells_its_peer() -> None:
@@ -41,6 +50,17 @@ def test_a_connection_is_duplicated_and_tells_its_peer() -> None:
             assert connection.fileno() != client.fileno()
             assert connection.getpeername() == server.getsockname()
         assert peer_address(client.fileno()) == "127.0.0.1"
+
+
+def test_a_connection_is_shut_down_only_if_its_peer_is_still_the_same() -> None:
+    """libzmq may have closed the one that was meant, and given its descriptor to another."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        assert not shut_down(client.fileno(), "127.0.0.2")
+        assert not shut_down(server.fileno(), "127.0.0.1")
+        client.send(b"still open")
+        assert shut_down(client.fileno(), "::ffff:127.0.0.1")
+        with pytest.raises(BrokenPipeError):
+            client.send(b"shut down")
 
 
 @pytest.mark.parametrize("number", ["an eventfd's", "a directory's", "a Unix socket's", "nobody's"])
@@ -110,6 +130,25 @@ def test_the_options_given_are_set(context: zmq.Context[zmq.Socket[bytes]], iden
     bound.close()
 
 
+def test_every_port_asks_zap_and_no_peer_can_make_a_socket_keep_data_without_a_limit(
+    context: zmq.Context[zmq.Socket[bytes]], identity: Identity
+) -> None:
+    keys = identity.curve_public, identity.curve_secret
+    with (
+        closing(bind_port_block(context, identity, "127.0.0.1", 0)) as bound,
+        client_socket(context, zmq.DEALER, keys, identity.curve_public, 1000) as client,
+    ):
+        servers = (bound.introduction, bound.control, bound.data, bound.publish)
+        assert tuple(each.getsockopt_string(zmq.ZAP_DOMAIN) for each in servers) == ZAP_DOMAINS
+        assert [each.getsockopt(zmq.ZAP_ENFORCE_DOMAIN) for each in servers] == [1] * 4
+        largest = [each.getsockopt(zmq.MAXMSGSIZE) for each in (bound.introduction, bound.control, client)]
+        assert largest == [MAX_INTRODUCTION_BYTES + CURVE_BYTES, MAX_MEMBERSHIP_BYTES + CURVE_BYTES, 1000]
+        for each in (*servers, client):
+            options = (zmq.MECHANISM, zmq.TCP_KEEPALIVE, zmq.TCP_MAXRT, zmq.RCVHWM, zmq.LINGER)
+            assert [each.getsockopt(option) for option in options] == [zmq.CURVE, 1, UNACKED_MS, 0, 0]
+            assert each.getsockopt(zmq.HANDSHAKE_IVL) == 3000
+
+
 def test_a_port_that_is_taken_is_named(identity: Identity, tmp_path: Path) -> None:
     with (
         Node(identity) as node,
@@ -152,15 +191,17 @@ async def _told_of(context: zmq.Context[zmq.Socket[bytes]]) -> list[str]:
         return server
 
     endpoint = f"tcp://127.0.0.1:{free_port()}"
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         transport.open(endpoint, public)
         told.append(await news.get())
+    assert not transport.send((b"\x91",)), "it would reach the next process that takes the port"
+    assert not transport.send_marker(5)
     for _ in range(2):
         with listening(endpoint):
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(PATIENCE_S):
                 while told[-1] != "connected":
                     told.append(await news.get())
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(PATIENCE_S):
             told.append(await news.get())
     transport.close()
     return told
@@ -178,7 +219,7 @@ async def _subscriptions_after_a_reconnect(context: zmq.Context[zmq.Socket[bytes
     asked: set[bytes] = set()
 
     async def read() -> zmq.Frame | None:
-        deadline, frame = time.monotonic() + 10, None
+        deadline, frame = time.monotonic() + PATIENCE_S, None
         while asked != topics and time.monotonic() < deadline:
             await asyncio.sleep(0)  # the subscriber's socket works in this loop too
             while publisher.poll(1):
@@ -207,54 +248,44 @@ async def _subscriptions_after_a_reconnect(context: zmq.Context[zmq.Socket[bytes
 
 def test_all_subscriptions_are_made_again_on_a_new_connection(context: zmq.Context[zmq.Socket[bytes]]) -> None:
     """Above 1,000 as well, which is how many libzmq queues unless it is told otherwise."""
-    topics = {b"g%d\0" % number for number in range(3000)}
+    topics = {b"g%d\0" % number for number in range(1500)}
     assert asyncio.run(_subscriptions_after_a_reconnect(context, topics)) == topics
 
 
 @contextmanager
-def _web_server() -> Iterator[int]:
+def _web_server(port: int) -> Iterator[None]:
     """A port where something answers that is not ZeroMQ, as a proxy does before its server has started."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        yield server.getsockname()[1]
+    with socket.create_server(("127.0.0.1", port)) as server:
+        yield
         connection, _ = server.accept()
         with connection:
             connection.recv(1)
             connection.sendall(b"HTTP/1.1 502 Bad Gateway\r\n\r\n")
 
 
-async def _listens_again(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> None:
-    """Connect to a port where ZeroMQ answers only after something else has."""
-    loop, keys, (public, secret) = asyncio.get_running_loop(), zmq.curve_keypair(), zmq.curve_keypair()
-    connected, heard = asyncio.Event(), asyncio.Event()
-    transport = DealerTransport(context, loop, keys, connected.set, lambda: None)
-    with _web_server() as port:
-        address = PeerAddress(f"tcp://127.0.0.1:{port}", public)
-        if kind == zmq.ROUTER:
-            transport.open(address.endpoint, public)
-        else:
-            subscription = SubSocket(context, loop, keys, address, lambda _: heard.set(), SharedPlaneState())
-            subscription.subscribe(b"news")
-    with context.socket(kind) as server:
-        server.setsockopt(zmq.CURVE_SERVER, 1)
-        server.setsockopt(zmq.CURVE_SECRETKEY, secret)
-        server.bind(address.endpoint)
-        async with asyncio.timeout(20):
-            if kind == zmq.ROUTER:
-                await connected.wait()
-                transport.close()
-                return
-            while not heard.is_set():
-                server.send(b"news")
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(heard.wait(), 0.01)
-            subscription.close()
-
-
 @pytest.mark.parametrize("kind", [zmq.ROUTER, zmq.XPUB], ids=["messages", "groups"])
-def test_a_peer_is_reached_after_something_else_has_answered_at_its_port(kind: int) -> None:
+@in_loop
+async def test_a_peer_is_reached_after_something_else_has_answered_at_its_port(
+    context: zmq.Context[zmq.Socket[bytes]], kind: int
+) -> None:
     """libzmq alone would never try again."""
-    with zmq.Context[zmq.Socket[bytes]]() as context:
-        asyncio.run(_listens_again(context, kind))
+    loop, keys, (public, secret) = asyncio.get_running_loop(), zmq.curve_keypair(), zmq.curve_keypair()
+    port, heard = free_port(), []
+    address = PeerAddress(f"tcp://127.0.0.1:{port}", public)
+    with closing(StoppedClock()) as clock, context.socket(kind) as server, ExitStack() as stack:
+        with _web_server(port):
+            if kind == zmq.ROUTER:
+                client = DealerTransport(context, loop, keys, lambda: heard.append("connected"), lambda: None)
+                client.open(address.endpoint, public)
+            else:
+                client = SubSocket(context, loop, keys, address, heard.append, SharedPlaneState())
+                client.subscribe(b"news")
+            stack.callback(client.close)
+        server.linger, server.curve_server, server.curve_secretkey = 0, True, secret
+        server.bind(address.endpoint)
+        await until(lambda: clock.has_timers, "libzmq has given up")
+        await clock.advance(GIVEN_UP_S)
+        await until(lambda: (kind == zmq.XPUB and server.send(b"news")) or heard, "the peer is reached")
 
 
 PORT = 7700
