@@ -5,17 +5,20 @@ from __future__ import annotations
 import os
 import resource
 import socket
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import zmq
 from msgspec.structs import replace
 
-from zmesh.config import PRESETS, Timings
+from perf._servers import free_port
+from zmesh.config import PORTS_PER_NODE, PRESETS, Timings
 from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
 from zmesh.incidents import Incident
@@ -24,7 +27,16 @@ from zmesh.model import now_ms
 from zmesh.security import Authority, Identity, Keystore, NodeKeys, Verifier
 from zmesh.transport.zeromq import bind_port_block
 
+if TYPE_CHECKING:
+    import pytest  # the child process would take longer
+
 PATIENCE_S = 60.0  # only a test that has failed waits this long
+PATIENT = PRESETS["patient"].timings
+EAGER = replace(PATIENT, redial_interval_s=0.05)  # for tests in which a node has to dial again
+# For tests in which a stopped process is given up. A node that stands still for a moment is not suspected.
+GIVING_UP = replace(PRESETS["lan"].timings, suspect_after_s=5.0, dead_after_s=6.0)
+UNKNOWN_NAME = "no.such.host.invalid"
+ROOT = Path(__file__).parents[2]
 
 
 def wait_for(
@@ -73,6 +85,37 @@ def deaf_port(host: str = "127.0.0.1", port: int = 0) -> Iterator[tuple[str, int
         yield server.getsockname()
 
 
+def without_name_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Looking up ``UNKNOWN_NAME`` fails, and asks no server."""
+    look_up = socket.getaddrinfo
+
+    def knowing(host: str, *arguments: object, **options: object) -> object:
+        if host == UNKNOWN_NAME:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return look_up(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", knowing)
+
+
+def make_meshes_wide(monkeypatch: pytest.MonkeyPatch, near_size: int) -> None:
+    """Patient nodes watch only some of the others as soon as there are more than so many."""
+    preset = PRESETS["patient"]
+    monkeypatch.setitem(PRESETS, "patient", replace(preset, membership=replace(preset.membership, near_size=near_size)))
+
+
+@contextmanager
+def child_of(home: Path, node: Node) -> Iterator[subprocess.Popen[bytes]]:
+    """Node "b" of the mesh "lab" in a process of its own, which has joined by this node (``child.py``)."""
+    ports = (str(free_port(PORTS_PER_NODE)), str(node.port))
+    command = [sys.executable, "-m", "tests.control.child", str(home), "lab", "b", *ports]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        try:
+            wait_for(lambda: node.kinds("b")[-1:] == ["joined"], "b has joined", seen=child.poll)
+            yield child
+        finally:
+            child.kill()
+
+
 class Mesh:
     """A mesh authority in a directory, and identities by it."""
 
@@ -99,16 +142,19 @@ class Mesh:
 
 
 class Node:
-    """A control plane with its context, and what it has told."""
+    """A control plane with its context, and what it has told.
+
+    Its ports stay the test's after it has stopped, because others go on dialling them.
+    """
 
     def __init__(
         self,
         identity: Identity,
         *,
         host: str = "127.0.0.1",
-        port: int | None = 0,
+        port: int = 0,
         hosts: tuple[str, ...] = ("127.0.0.1",),
-        timings: Timings = PRESETS["lan"].timings,
+        timings: Timings = PATIENT,
         authority: Authority | None = None,
         incarnation: int | None = None,
         machine: str = "",
@@ -126,6 +172,8 @@ class Node:
             notify=self._take,
             seed=1,
         )
+        if not port and host == "127.0.0.1":
+            port = free_port(PORTS_PER_NODE)
         try:
             self.sockets = bind_port_block(self.context, identity, host, port)
         except BaseException:

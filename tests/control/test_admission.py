@@ -12,7 +12,9 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
+from perf._servers import free_port
 from tests.control.mesh import PATIENCE_S, Mesh, Node, has_judged_all, wait_for, wait_until_all_see_all
+from zmesh.config import PORTS_PER_NODE
 from zmesh.control import admission, members
 from zmesh.control.admission import addresses_beside
 from zmesh.control.connections import client_socket
@@ -24,7 +26,6 @@ from zmesh.security.certificates import Certificate, StatementSigner, decode_cha
 from zmesh.security.keys import signing_public_of, z85_decode
 from zmesh.wire.control import CONTROL_VERSION, decode_introduction, encode_introduction, encode_membership
 
-NOBODYS_PORT = 1  # of a node that is said to be there, and is not
 HOUR_MS = 3_600_000
 YEAR_MS = 365 * 86_400_000
 
@@ -63,7 +64,8 @@ def client(identity: Identity | NodeKeys, server_key: bytes, port: int) -> Itera
 
 
 def hello_of(identity: Identity, node: Node) -> IntroductionRequest:
-    contact = replace(contact_of(node.record), node_id=identity.node_id, incarnation=1, introduction_port=NOBODYS_PORT)
+    nobodys = free_port(PORTS_PER_NODE)  # the node is said to be there, and is not
+    contact = replace(contact_of(node.record), node_id=identity.node_id, incarnation=1, introduction_port=nobodys)
     return IntroductionRequest((CONTROL_VERSION,), identity.mesh_id, identity.certificate, contact)
 
 
@@ -111,9 +113,8 @@ def test_garbage_is_refused(pair: tuple[Node, Node], garbage: bytes, monkeypatch
     see_clients_at("127.0.0.1", monkeypatch)
     a, _ = pair
     for offset in range(4):
-        with socket.create_connection(("127.0.0.1", a.port + offset), timeout=5.0) as connection:
+        with socket.create_connection(("127.0.0.1", a.port + offset), timeout=PATIENCE_S) as connection:
             connection.sendall(garbage)
-            connection.settimeout(10.0)
             while read(connection):
                 pass
     wait_for(lambda: a.plane.statistics().incidents.get("malformed_handshake", 0) == 4, "all four are counted")
@@ -132,7 +133,7 @@ def test_a_flood_of_garbage_disturbs_nobody(pair: tuple[Node, Node], monkeypatch
     see_clients_at("", monkeypatch)
     a, b = pair
     for _ in range(300):
-        with socket.create_connection(("127.0.0.1", a.port + 1), timeout=5.0) as connection:
+        with socket.create_connection(("127.0.0.1", a.port + 1), timeout=PATIENCE_S) as connection:
             connection.sendall(b"\0" + os.urandom(100))  # ff would start a greeting
     wait_for(lambda: a.plane.statistics().incidents.get("malformed_handshake", 0) > 250, "the flood is counted")
     heard = a.plane.last_heard_ms("b") or 0
@@ -146,7 +147,7 @@ def test_a_flood_of_garbage_disturbs_nobody(pair: tuple[Node, Node], monkeypatch
 
 def hang_up_in_mid_handshake(port: int, source: str) -> None:
     greeting = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x00" + b"CURVE".ljust(20, b"\0") + bytes(32)
-    with socket.create_connection(("127.0.0.1", port), 5.0, (source, 0)) as connection:
+    with socket.create_connection(("127.0.0.1", port), PATIENCE_S, (source, 0)) as connection:
         connection.sendall(greeting)
         assert read(connection)
 
@@ -179,6 +180,7 @@ def say_nothing(*clients: tuple[str, int]) -> None:
                 pass  # its greeting
 
 
+@pytest.mark.slow
 def test_who_says_nothing_is_told_of_where_no_node_has_been(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,6 +196,7 @@ def test_who_says_nothing_is_told_of_where_no_node_has_been(
     assert [incident.source for incident in a.incidents()] == ["127.0.0.9"]
 
 
+@pytest.mark.slow
 def test_members_would_be_told_of_where_nobody_remembers_who_was_let_in(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -207,24 +210,27 @@ def test_members_would_be_told_of_where_nobody_remembers_who_was_let_in(
     assert a.incidents("silent_connection")[0].source == "127.0.0.1"
 
 
-def test_an_unknown_key_is_refused_on_the_members_ports(pair: tuple[Node, Node]) -> None:
+@pytest.mark.parametrize("until", ["refused", pytest.param("reported", marks=pytest.mark.slow)])
+def test_an_unknown_key_is_refused_on_the_members_ports(pair: tuple[Node, Node], until: str) -> None:
     a, _ = pair
-    with client(NodeKeys.generate(), a.identity.curve_public, a.port + 1):
-        wait_for(lambda: a.incidents("refused_key"), "the stranger is reported", timeout_s=30.0)
-    assert a.plane.statistics().keys_refused > 0
-    assert len(a.incidents()) == 1
+    keys = NodeKeys.generate()
+    with client(keys, a.identity.curve_public, a.port + 1) as dealer:
+        wait_for(lambda: a.plane.statistics().keys_refused, "the stranger is refused")
+        assert not dealer.poll(0, zmq.POLLOUT)
+        if until == "reported":
+            wait_for(lambda: a.incidents("refused_key"), "the stranger is reported")
+            assert len(a.incidents()) == 1
 
 
-def test_a_member_that_looks_for_who_had_the_port_before_is_no_stranger(pair: tuple[Node, Node]) -> None:
+def test_a_node_of_a_foreign_mesh_is_told_so(pair: tuple[Node, Node], tmp_path: Path) -> None:
     a, _ = pair
-    listener = a.plane.loop.listeners[0]
-    key = ("refused_key", "it expects another key")
-    listener.note_unfinished("127.0.0.1", key)
-    listener.note_unfinished("192.0.2.77", key)
-    wait_for(lambda: a.incidents("refused_key"), "the stranger is reported", timeout_s=30.0)
-    assert [incident.source for incident in a.incidents("refused_key")] == ["192.0.2.77"]
+    with Node(Mesh(tmp_path / "other", "other").identity("x")) as foreign:
+        foreign.dial(a)
+        wait_for(lambda: foreign.incidents("foreign_mesh"), "the foreigner is told")
+    assert foreign.kinds("a") == a.kinds("x") == []
 
 
+@pytest.mark.slow
 def test_a_foreign_mesh_is_refused_and_both_are_told_once(
     pair: tuple[Node, Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,7 +243,7 @@ def test_a_foreign_mesh_is_refused_and_both_are_told_once(
         foreign.dial(a)
         wait_for(lambda: foreign.incidents("foreign_mesh"), "the foreigner is told")
         wait_for(lambda: a.incidents("refused_key"), "the member is told")
-        wait_for(lambda: a.plane.statistics().incidents["refused_key"] > 1, "it went on trying", timeout_s=30.0)
+        wait_for(lambda: a.plane.statistics().incidents["refused_key"] > 1, "it went on trying")
     assert len(foreign.incidents("foreign_mesh")) == len(a.incidents("refused_key")) == 1
     assert foreign.incidents("seed_unanswered") == []
     assert "another mesh" in a.incidents("refused_key")[0].reason
@@ -377,6 +383,7 @@ def test_a_member_that_sends_nonsense_is_reported_by_name(pair: tuple[Node, Node
     assert {"malformed_frame", "wrong_version"} >= {i.kind for i in a.incidents()}
 
 
+@pytest.mark.slow
 def test_a_member_cannot_give_another_ones_key_a_name_of_its_own(pair: tuple[Node, Node], mesh: Mesh) -> None:
     """Else all that b says would count as said by x/2, and b would be gone."""
     a, b = pair

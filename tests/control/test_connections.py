@@ -11,6 +11,7 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
+from perf._servers import free_port
 from tests.control.mesh import Mesh, no_more_files
 from zmesh.control import members
 from zmesh.control.admission import AllowList
@@ -138,9 +139,10 @@ def test_a_connection_that_is_up_stays_when_the_node_answers_at_another_address_
 def test_what_waits_for_a_connection_is_sent_by_the_next_one(looking: Looking) -> None:
     """A node that has just started is met at several addresses within milliseconds."""
     key, _ = zmq.curve_keypair()
-    for port in (1, 2):
+    first = free_port(2)
+    for port in (first, first + 1):
         looking.links.set_route("b", ControlAddress("127.0.0.1", port, key))
-        if port == 1:
+        if port == first:
             looking.links.send("b", "question", b"said once")
     assert looking.links.open_links["b"].waiting == {"question": b"said once"}
     looking.links.close_all(flush=False)
@@ -160,7 +162,7 @@ def test_a_rival_has_a_way_of_its_own_until_it_is_settled_whose_name_it_is(looki
 
 
 def test_a_connection_for_which_no_file_is_left_is_made_later(looking: Looking) -> None:
-    looking.links.set_route("b", ControlAddress("127.0.0.1", 1, zmq.curve_keypair()[0]))
+    looking.links.set_route("b", ControlAddress("127.0.0.1", free_port(), zmq.curve_keypair()[0]))
     with no_more_files():
         for _ in range(2):
             looking.links.send("b", "hello", b"early")
@@ -172,8 +174,7 @@ def test_a_connection_for_which_no_file_is_left_is_made_later(looking: Looking) 
     looking.links.close_all(flush=False)
 
 
-B = Contact("b", 5, ("127.0.0.1",), 1, "")  # where nobody listens: all that is sent to it waits in its link
-ALIVE = Alive(B, 0, 1, b"h" * 16, b"certificate", b"s" * 64)
+ALIVE = Alive(PLAIN, 0, 1, b"h" * 16, b"certificate", b"s" * 64)
 COMES_AGAIN: list[MembershipMessage] = [Heartbeat(1, 1, 7), Hello(ALIVE, 7, 2), ViewNotice(7, 2), ViewRequest(7)]
 IS_SAID_ONCE: list[MembershipMessage] = [
     HeartbeatAnswer(1, 7),
@@ -193,12 +194,13 @@ class Sending:
 
     outgoing: Outgoing
     links: ControlLinks
+    b: Contact  # where nobody listens: all that is sent to it waits in its link
     now: float = 0.0
 
     def said(self, *messages: MembershipMessage) -> list[MembershipMessage]:
         """Send these; all that waits in the link then."""
         for message in messages:
-            self.outgoing.send(B, message, is_member=True)
+            self.outgoing.send(self.b, message, is_member=True)
         link = self.links.open_links.get("b")
         return [] if link is None else [decode_membership(frame) for frame in link.waiting.values()]
 
@@ -211,7 +213,8 @@ def sending(tmp_path: Path) -> Iterator[Sending]:
     allowed.admit(Verifier(a.mesh_id, a.authority_public).verify(b.certificate, now_ms()), b.certificate)
     links = ControlLinks(context, a, reactor, time.monotonic, lambda node_id: None, IncidentLog(lambda notice: None))
     routes = PeerRoutes(links, allowed, lambda: found.now, 2.0, lambda contact: None, lambda node_id: None)
-    found = Sending(Outgoing("a", routes, IncidentLog(lambda notice: None), lambda: found.now), links)
+    nowhere = replace(PLAIN, introduction_port=free_port(2))
+    found = Sending(Outgoing("a", routes, IncidentLog(lambda notice: None), lambda: found.now), links, nowhere)
     yield found
     links.close_all(flush=False)
     reactor.close()

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.control.mesh import Mesh, Node, has_judged_all, wait_for
-from zmesh.config import PRESETS, MembershipSettings, Preset
+from tests.control.mesh import GIVING_UP, Mesh, Node, child_of, has_judged_all, make_meshes_wide, wait_for
 from zmesh.control import admission
 
-ROOT = Path(__file__).parents[2]
+pytestmark = pytest.mark.slow
+
 NEAR = 12  # and not the usual 32: so many threads of one process can keep each other from answering in time
 CROWD = NEAR + 4  # the mesh grows through both kinds of view
 KILLED = 3
@@ -31,7 +29,7 @@ def test_a_crowd_joins_and_some_are_killed_and_nobody_is_accused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "QUIET_S", 0.5)  # so soon is told of those who hung up
-    monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=NEAR)))
+    make_meshes_wide(monkeypatch, NEAR)
     mesh = Mesh(tmp_path, "lab")
     with ExitStack() as stack:
         nodes = [stack.enter_context(Node(mesh.identity(f"n{number}"))) for number in range(CROWD)]
@@ -51,33 +49,17 @@ def test_a_crowd_joins_and_some_are_killed_and_nobody_is_accused(
         assert [(node.name, incident) for node in nodes for incident in node.incidents()] == []
 
 
-def test_a_stopped_process_is_probed_and_accuses_nobody_of_it(tmp_path: Path) -> None:
+def test_a_stopped_process_comes_back_as_itself_and_accuses_nobody(tmp_path: Path) -> None:
     """When it goes on, it finds connections that were closed long ago, some before anything was said on them."""
-    with Node(Mesh(tmp_path, "lab").identity("a")) as a:
-        command = [
-            sys.executable,
-            "-m",
-            "tests.control.reporting_child",
-            str(tmp_path),
-            "lab",
-            "b",
-            str(a.port),
-        ]
-        with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
-            try:
-                wait_for(lambda: a.kinds("b") == ["joined"], "b has joined", PATIENCE_S)
-                child.send_signal(signal.SIGSTOP)
-                wait_for(lambda: a.kinds("b")[-1] == "died", "b was asked, probed, and given up", PATIENCE_S)
-                child.send_signal(signal.SIGCONT)
-                wait_for(
-                    lambda: "recovered" in a.kinds("b"),
-                    "b is back",
-                    PATIENCE_S,
-                    seen=lambda: (a.kinds("b"), child.poll()),
-                )
-                reported, _ = child.communicate()
-            finally:
-                child.kill()
+    with Node(Mesh(tmp_path, "lab").identity("a"), timings=GIVING_UP) as a, child_of(tmp_path, a) as child:
+        child.send_signal(signal.SIGSTOP)
+        wait_for(lambda: a.kinds("b") == ["joined", "suspected", "died"], "b was asked, probed, and given up")
+        child.send_signal(signal.SIGCONT)
+        wait_for(lambda: "recovered" in a.kinds("b"), "b is back", seen=lambda: (a.kinds("b"), child.poll()))
+        heard = a.plane.last_heard_ms("b") or 0
+        wait_for(lambda: (a.plane.last_heard_ms("b") or 0) > heard + 1500, "b goes on")
+        assert a.kinds("b") == ["joined", "suspected", "died", "recovered"]
+        reported, _ = child.communicate()
         assert [line.split()[0] for line in reported.decode().splitlines()] == ["stood_still"]
         wait_for(lambda: has_judged_all(a), "a takes nobody for a stranger", PATIENCE_S)
         assert a.incidents() == []

@@ -7,18 +7,29 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from tests.control.mesh import PATIENCE_S, Mesh, Node, deaf_port, wait_until_all_see_all
-from tests.integration.meshes import in_loop, until
-from zmesh.control import introduction, planes
+from perf._servers import free_port
+from tests.control.mesh import (
+    PATIENCE_S,
+    UNKNOWN_NAME,
+    Mesh,
+    Node,
+    deaf_port,
+    wait_until_all_see_all,
+    without_name_server,
+)
+from tests.integration.meshes import in_loop
+from tests.transport.ends import StoppedClock, until
+from zmesh.control import introduction
 from zmesh.control.connections import Resolver
 from zmesh.control.introduction import enrol, renew
-from zmesh.control.planes import CertificateRenewal
+from zmesh.control.planes import INVALID_INTERVAL_S, CertificateRenewal
 from zmesh.errors import InvitationError
 from zmesh.incidents import IncidentLog
 from zmesh.model import now_ms
@@ -60,9 +71,10 @@ def test_the_enrolled_can_join_at_once(mesh: Mesh, founder: Node, tmp_path: Path
     assert founder.plane.statistics().enrolments == 1
 
 
-def test_addresses_are_asked_in_parallel(mesh: Mesh, founder: Node) -> None:
+def test_addresses_are_asked_in_parallel(mesh: Mesh, founder: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    without_name_server(monkeypatch)
     with deaf_port() as (host, port):
-        others = (f"tcp://{host}:{port}", "tcp://no.such.host.invalid:7650", "tcp://127.0.0.1:1")
+        others = (f"tcp://{host}:{port}", f"tcp://{UNKNOWN_NAME}:7650", f"tcp://127.0.0.1:{free_port()}")
         invitation = invitation_to(mesh, *others, f"tcp://localhost:{founder.port}")
         assert enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S).name == "laptop"
 
@@ -102,8 +114,9 @@ def test_nobody_there_is_said_with_the_addresses(mesh: Mesh, monkeypatch: pytest
         assert done.wait(PATIENCE_S)
 
     monkeypatch.setattr(Resolver, "resolve", resolve_in_time)
-    addresses = ("tcp://127.0.0.1:1", "tcp://no.such.host.invalid:7650")
-    told = r"tcp://127\.0\.0\.1:1: connection refused; tcp://no\.such\.host\.invalid:7650: cannot look up .*firewalls"
+    without_name_server(monkeypatch)
+    addresses = (f"tcp://127.0.0.1:{free_port()}", f"tcp://{UNKNOWN_NAME}:7650")
+    told = "{}: connection refused; {}: cannot look up .*firewalls".format(*addresses)
     with pytest.raises(InvitationError, match=told) as caught:
         enrol(invitation_to(mesh, *addresses), "laptop", NodeKeys.generate(), 0.3)
     assert "\n" not in str(caught.value)
@@ -125,7 +138,7 @@ def test_an_abandoned_enrolment_ends_soon(mesh: Mesh) -> None:
         return len(asked) == 3
 
     with pytest.raises(InvitationError, match="given up"):
-        enrol(invitation_to(mesh, "tcp://127.0.0.1:1"), "laptop", NodeKeys.generate(), 600.0, is_abandoned)
+        enrol(invitation_to(mesh, f"tcp://127.0.0.1:{free_port()}"), "laptop", NodeKeys.generate(), 600.0, is_abandoned)
     assert len(asked) == 3
 
 
@@ -146,7 +159,9 @@ class Member:
 
     def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int) -> None:
         keys, issued_ms = NodeKeys.generate(), now_ms() - days_old * DAY_MS
-        invitation = parse_join_string(mesh.authority.create_invitation(issued_ms, HOUR_MS, ["tcp://127.0.0.1:1"]))
+        invitation = parse_join_string(
+            mesh.authority.create_invitation(issued_ms, HOUR_MS, [f"tcp://127.0.0.1:{free_port()}"])
+        )
         answer = mesh.authority.enrol(make_request(invitation, "laptop", keys), issued_ms)
         self.keystore = Keystore(home, "lab")
         self.keystore.save_enrolled(open_answer(invitation, keys, answer, now_ms()))
@@ -181,16 +196,18 @@ def test_a_member_is_certified_anew_once_half_of_its_certificates_life_is_over(
 
 @in_loop
 async def test_a_node_is_not_warned_before_it_could_meet_whoever_renews_its_certificate(
-    mesh: Mesh, founder: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh, founder: Node, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(planes, "INVALID_INTERVAL_S", 0.2)
     member = Member(mesh, founder, tmp_path / "laptop", days_old=360)
-    member.has_met_founder = False
-    asyncio.get_running_loop().call_later(0.1, setattr, member, "has_met_founder", True)
-    running = asyncio.create_task(member.renewal.run())
-    before = member.claim.identity
-    await until(lambda: member.claim.identity is not before, "it is renewed")
-    running.cancel()
+    member.has_met_founder, before = False, member.claim.identity
+    with closing(StoppedClock()) as clock:
+        running = asyncio.create_task(member.renewal.run())
+        await clock.advance(INVALID_INTERVAL_S / 2)
+        await until(lambda: clock.has_timers, "it waits")
+        member.has_met_founder = True
+        await clock.advance(INVALID_INTERVAL_S / 2)
+        await until(lambda: member.claim.identity is not before or member.incidents, "it is renewed")
+        running.cancel()
     member.claim.release()
     assert member.incidents == []
 

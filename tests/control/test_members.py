@@ -12,8 +12,7 @@ from typing import Self
 
 import pytest
 
-from tests.control.mesh import Mesh, Node, deaf_port, wait_for, wait_until_all_see_all
-from zmesh.config import PRESETS, MembershipSettings, Preset
+from tests.control.mesh import PATIENCE_S, Mesh, Node, deaf_port, make_meshes_wide, wait_for, wait_until_all_see_all
 from zmesh.control.connections import MAX_PROBES, PeerRoutes, PortProbes, Reactor
 from zmesh.control.members import Members
 from zmesh.control.thread import ControlLoop
@@ -30,7 +29,7 @@ NODES = 10
 @pytest.fixture
 def wide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]]:
     """Ten nodes of which each watches some of the others, as in large meshes; all know the first."""
-    monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=4)))
+    make_meshes_wide(monkeypatch, 4)
     mesh = Mesh(tmp_path, "lab")
     with ExitStack() as stack:
         nodes = [stack.enter_context(Node(mesh.identity(f"n{number}"))) for number in range(NODES)]
@@ -125,7 +124,7 @@ def wide_from_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
 
     They have not seen each other yet.
     """
-    monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=1)))
+    make_meshes_wide(monkeypatch, 1)
     view.places.cache_clear()
     monkeypatch.setattr(view, "RINGS", 1)
     mesh = Mesh(tmp_path, "lab")
@@ -159,9 +158,7 @@ def test_without_the_rule_every_node_introduces_itself_to_all(
     wait_for(lambda: routes_known(nodes) == 12 * 11, "all know the way to all")
 
 
-def test_two_meshes_become_one_when_one_node_is_pointed_at_the_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_two_meshes_become_one_when_one_node_is_pointed_at_the_other(tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, "lab")
     with ExitStack() as stack:
         a, b, c, d = [stack.enter_context(Node(mesh.identity(name))) for name in "abcd"]
@@ -174,8 +171,7 @@ def test_two_meshes_become_one_when_one_node_is_pointed_at_the_other(
         assert [node.incidents() for node in (a, b, c, d)] == [[], [], [], []]
 
 
-# -- port probes
-# ------------------------------------------------------------------------------------------------------------
+# -- port probes -------------------------------------------------------------------------------------------------------
 
 
 class Door:
@@ -195,7 +191,7 @@ class Door:
         self.reactor.close()
 
     def run(self) -> None:
-        deadline = time.monotonic() + 10.0
+        deadline = time.monotonic() + PATIENCE_S
         while not self.answers:
             assert time.monotonic() < deadline
             for action in self.reactor.wait(0.1):

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from perf._servers import free_port
 from tests.control.mesh import Node
 from tests.integration.meshes import in_loop
 from tests.security.makers import DAY_MS, HOUR_MS, NOW, YEAR_MS, founded, identity_of, joined, verifier_of
+from tests.transport.ends import StoppedClock, until
 from zmesh import InvitationError, NetworkConfig
 from zmesh.control import planes
-from zmesh.control.planes import WARNINGS_MS, CertificateRenewal, take_identity
+from zmesh.control.planes import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRenewal, take_identity
 from zmesh.incidents import Incident, IncidentLog
 from zmesh.model import now_ms
 from zmesh.security import IdentityLock, Keystore
@@ -51,19 +54,19 @@ def test_a_member_starts_all_the_same_when_nobody_renews_it(
 ) -> None:
     monkeypatch.setattr(planes, "ENROL_TIMEOUT_S", 0.1)
     ends = member_with_days_left(keystore, tmp_path / "home", 20)
-    assert take(keystore, tmp_path / "home", "tcp://127.0.0.1:1") == ends
+    assert take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}") == ends
     assert "was not renewed: this machine was not let in" in caplog.text
 
 
 def test_a_member_with_time_left_asks_nobody(keystore: Keystore, tmp_path: Path) -> None:
     ends = member_with_days_left(keystore, tmp_path / "home", 40)
-    assert take(keystore, tmp_path / "home", "tcp://127.0.0.1:1") == ends
+    assert take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}") == ends
 
 
 def test_who_is_no_member_does_not_start(keystore: Keystore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(planes, "ENROL_TIMEOUT_S", 0.1)
     with pytest.raises(InvitationError, match="this machine was not let in"):
-        take(keystore, tmp_path / "home", "tcp://127.0.0.1:1")
+        take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}")
     assert not (tmp_path / "home").exists()
 
 
@@ -83,11 +86,13 @@ def test_a_machine_whose_clock_is_wrong_is_a_member_once_that_is_set(
     assert (membership.identity.node_id, membership.identity.mesh_id) == ("laptop", keystore.authority().mesh_id)
 
 
+async def next_review(timers: StoppedClock) -> None:
+    await timers.advance(INVALID_INTERVAL_S)
+    await until(lambda: timers.has_timers, "the review has ended")
+
+
 @in_loop
-async def test_a_founder_that_started_with_a_wrong_clock_is_right_soon_after_it_is_set(
-    keystore: Keystore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(planes, "INVALID_INTERVAL_S", 0.01)
+async def test_a_founder_that_started_with_a_wrong_clock_is_right_soon_after_it_is_set(keystore: Keystore) -> None:
     clock = [now_ms() - 3 * YEAR_MS]
     claim = keystore.claim("a", client=False, now_ms=clock[0])
     renewed = asyncio.Event()
@@ -99,21 +104,19 @@ async def test_a_founder_that_started_with_a_wrong_clock_is_right_soon_after_it_
         incidents=IncidentLog(lambda incident: None),
         clock=lambda: clock[0],
     )
-    running = asyncio.create_task(renewal.run())
-    await asyncio.to_thread(keystore.names)  # the first review goes on meanwhile; whether it has ended does not matter
-    clock[0] = now_ms()
-    async with asyncio.timeout(10):
-        await renewed.wait()
+    with closing(StoppedClock()) as timers:
+        running = asyncio.create_task(renewal.run())
+        await next_review(timers)
+        clock[0] = now_ms()
+        await next_review(timers)
+        assert renewed.is_set()
+        running.cancel()
     verifier_of(claim.identity).verify(claim.identity.certificate, now_ms())
-    running.cancel()
     claim.release()
 
 
 @in_loop
-async def test_a_certificate_that_has_ended_is_replaced_soon(
-    keystore: Keystore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(planes, "INVALID_INTERVAL_S", 0.01)
+async def test_a_certificate_that_has_ended_is_replaced_soon(keystore: Keystore, tmp_path: Path) -> None:
     home = tmp_path / "home"
     ends = member_with_days_left(keystore, home, 1)
     membership = take_identity(NetworkConfig(home=home))
@@ -126,12 +129,14 @@ async def test_a_certificate_that_has_ended_is_replaced_soon(
         incidents=IncidentLog(lambda incident: None),
         clock=lambda: ends + DAY_MS,
     )
-    running = asyncio.create_task(renewal.run())
-    await asyncio.sleep(0)
-    joined(keystore, home, "laptop", ends + DAY_MS)
-    async with asyncio.timeout(10):
-        await renewed.wait()
-    running.cancel()
+    with closing(StoppedClock()) as timers:
+        running = asyncio.create_task(renewal.run())
+        await next_review(timers)
+        assert not renewed.is_set()
+        joined(keystore, home, "laptop", ends + DAY_MS)
+        await next_review(timers)
+        assert renewed.is_set()
+        running.cancel()
     membership.release()
 
 
@@ -254,7 +259,11 @@ def test_the_founder_renews_in_the_second_half_of_the_life_and_keeps_its_keys(
     assert node.incidents == []
 
 
-@pytest.mark.parametrize(("node_id", "client", "life_ms"), [("laptop/2", False, 30 * DAY_MS), (None, True, 2 * DAY_MS)])
+@pytest.mark.computes
+@pytest.mark.parametrize(
+    ("node_id", "client", "life_ms"),
+    [("laptop/2", False, 30 * DAY_MS), pytest.param(None, True, 2 * DAY_MS, marks=pytest.mark.slow)],
+)
 def test_an_enrolled_machine_renews_the_names_under_its_own(
     start: Callable[..., Running], laptop: Keystore, node_id: str | None, client: bool, life_ms: int
 ) -> None:
@@ -267,6 +276,12 @@ def test_an_enrolled_machine_renews_the_names_under_its_own(
         node.review(since_start_ms)
         assert node.good_until <= YEAR_MS  # the authority has vouched for no more
     assert {incident.kind for incident in node.incidents} == {"certificate_expires"}
+
+
+def test_a_client_renews_its_short_certificate(start: Callable[..., Running], laptop: Keystore) -> None:
+    node = start(laptop, client=True)
+    node.review(DAY_MS + HOUR_MS)
+    assert (node.good_until, node.incidents) == (3 * DAY_MS + HOUR_MS, [])
 
 
 def test_what_only_the_authority_can_renew_is_foretold_in_stages(

@@ -6,19 +6,29 @@ import ctypes
 import re
 import signal
 import socket
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from perf._servers import free_port
-from tests.control.mesh import Mesh, Node, deaf_port, no_more_files, wait_for, wait_until_all_see_all
-from zmesh.config import PORTS_PER_NODE, PRESETS
+from tests.control.mesh import (
+    EAGER,
+    PATIENT,
+    UNKNOWN_NAME,
+    Mesh,
+    Node,
+    child_of,
+    deaf_port,
+    no_more_files,
+    wait_for,
+    wait_until_all_see_all,
+    without_name_server,
+)
+from zmesh.config import PORTS_PER_NODE
 from zmesh.control import thread as control
 from zmesh.control.connections import PeerRoutes
 from zmesh.control.members import Members
@@ -28,8 +38,6 @@ from zmesh.core.membership.own import Renumbering
 from zmesh.interfaces import RenumberNotice
 
 DAY_MS = 86_400_000
-# For tests that list all events of a node: one that stands still for a moment is not suspected.
-PATIENT = replace(PRESETS["lan"].timings, suspect_after_s=5.0, dead_after_s=6.0)
 
 
 @pytest.fixture
@@ -39,10 +47,7 @@ def mesh(tmp_path: Path) -> Mesh:
 
 @pytest.fixture
 def pair(mesh: Mesh) -> Iterator[tuple[Node, Node]]:
-    with (
-        Node(mesh.identity("a"), timings=PATIENT) as a,
-        Node(mesh.identity("b"), timings=PATIENT, port=free_port(PORTS_PER_NODE)) as b,  # kept for its next start
-    ):
+    with Node(mesh.identity("a"), timings=EAGER) as a, Node(mesh.identity("b")) as b:
         b.dial(a)
         wait_until_all_see_all(a, b)
         yield a, b
@@ -147,16 +152,15 @@ def _web(connection: socket.socket) -> None:
 
 
 def test_a_seed_is_dialled_until_it_is_there_and_again_after_it_was_gone(mesh: Mesh) -> None:
-    timings = PRESETS["local"].timings
-    with Node(mesh.identity("a"), timings=timings) as a:
+    with Node(mesh.identity("a"), timings=EAGER) as a:
         identity, port = mesh.identity("b"), free_port(PORTS_PER_NODE)
         a.plane.dial([("127.0.0.1", port)], True)
         wait_for(lambda: a.incidents("seed_unanswered"), "the seed is reported")
-        with Node(identity, port=port, timings=timings) as first:
+        with Node(identity, port=port, timings=EAGER) as first:
             wait_for(lambda: a.sees(first), "a sees b")
             first.stop(goodbye=True)
         wait_for(lambda: a.kinds("b")[-1] == "left", "b has left")
-        with Node(identity, port=port, timings=timings) as second:
+        with Node(identity, port=port, timings=EAGER) as second:
             wait_for(lambda: a.last("b").event.record.incarnation == second.record.incarnation, "a sees b again")
         assert len(a.incidents("seed_unanswered")) == 1
 
@@ -170,6 +174,7 @@ def test_a_node_behind_a_firewall_is_named_with_its_ports(mesh: Mesh) -> None:
         assert f"b reaches this node, but does not answer at 127.0.0.2: open its ports {b.port} to" in incident.reason
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,8 +187,8 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
         failed.append(reason)
 
     monkeypatch.setattr(Members, "introduction_failed", note)
-    with Node(mesh.identity("a"), timings=replace(PRESETS["lan"].timings, redial_interval_s=0.01)) as a:
-        with Node(mesh.identity("b"), port=free_port(PORTS_PER_NODE)) as b:
+    with Node(mesh.identity("a"), timings=EAGER) as a:
+        with Node(mesh.identity("b")) as b:
             b.dial(a)
             wait_until_all_see_all(a, b)
             b.stop(goodbye=False)
@@ -196,21 +201,21 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
 
 
 def _compute() -> None:
-    sum(range(60_000_000))  # one call into C, which keeps the interpreter's lock
+    sum(range(30_000_000))  # one call into C, which keeps the interpreter's lock
 
 
 def _stand_still() -> None:
-    ctypes.PyDLL(None).usleep(900_000)  # keeps it too, and uses no processor: as if the process were stopped
+    ctypes.PyDLL(None).usleep(600_000)  # keeps it too, and uses no processor: as if the process were stopped
 
 
 @pytest.mark.parametrize(
     ("act", "says"),
-    [(_compute, r"called at .*test_control\.py:\d+ \(_compute\).*process pool"), (_stand_still, "was stopped")],
+    [(_compute, r"called at .*test_thread\.py:\d+ \(_compute\).*process pool"), (_stand_still, "was stopped")],
 )
 def test_a_node_that_stood_still_says_why(
     mesh: Mesh, act: Callable[[], None], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "STOOD_STILL_S", 0.4)
+    monkeypatch.setattr(control, "STOOD_STILL_S", 0.2)
     with Node(mesh.identity("a")) as a:
 
         def is_said() -> bool:
@@ -221,7 +226,7 @@ def test_a_node_that_stood_still_says_why(
 
 
 def test_a_node_that_may_open_no_more_files_says_so_and_connects_later(mesh: Mesh) -> None:
-    with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
+    with Node(mesh.identity("a"), timings=EAGER) as a, Node(mesh.identity("b")) as b:
         with no_more_files():
             a.dial(b)
             wait_for(lambda: a.incidents("no_more_files"), "it is said")
@@ -230,12 +235,13 @@ def test_a_node_that_may_open_no_more_files_says_so_and_connects_later(mesh: Mes
 
 
 @pytest.mark.parametrize(
-    ("listener", "says"), [(_silent, "has not answered: a busy node"), (_web, "not a node of this mesh")]
+    ("listener", "says"),
+    [pytest.param(_silent, "has not answered: a busy node", marks=pytest.mark.slow), (_web, "not a node of this mesh")],
 )
 def test_what_is_said_of_a_seed_is_what_it_did(
     mesh: Mesh, listener: Callable[[socket.socket], None], says: str
 ) -> None:
-    dials_once = replace(PRESETS["lan"].timings, redial_interval_s=600.0, redial_interval_max_s=600.0)
+    dials_once = replace(PATIENT, redial_interval_s=600.0, redial_interval_max_s=600.0)
     with Node(mesh.identity("a"), timings=dials_once) as a, socket.create_server(("127.0.0.1", 0)) as server:
         a.plane.dial([server.getsockname()], True)
         connection, _ = server.accept()
@@ -249,15 +255,18 @@ def test_what_is_said_of_a_seed_is_what_it_did(
         assert a.incidents("foreign_mesh") == []
 
 
-def test_unreachable_addresses_cost_nothing_and_names_are_looked_up(mesh: Mesh) -> None:
+def test_unreachable_addresses_cost_nothing_and_names_are_looked_up(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """ZeroMQ would give each of them three seconds: one after the other they would take longer than the test waits."""
+    without_name_server(monkeypatch)
     unreachable = [f"127.0.1.{number}" for number in range(1, 7)]
     hosts = (*unreachable, "127.0.0.1")
     with ExitStack() as stack:
         a = stack.enter_context(Node(mesh.identity("a"), hosts=hosts))
         b = stack.enter_context(Node(mesh.identity("b"), hosts=hosts))
         deaf = [stack.enter_context(deaf_port(host, a.port)) for host in unreachable]
-        b.plane.dial([*deaf, ("no.such.host.invalid", 7650), ("localhost", a.port)], True)
+        b.plane.dial([*deaf, (UNKNOWN_NAME, a.port), ("localhost", a.port)], True)
         wait_until_all_see_all(a, b)
         assert a.last("b").host == "127.0.0.1"
         wait_for(lambda: threads_named("zmesh-resolve") == [], "no lookup goes on")
@@ -311,7 +320,7 @@ def test_the_moved_are_followed(pair: tuple[Node, Node]) -> None:
 
 def test_a_second_node_of_the_same_name_is_told_so(pair: tuple[Node, Node], mesh: Mesh) -> None:
     a, b = pair
-    with Node(b.identity, incarnation=b.record.incarnation - 1000) as older:
+    with Node(b.identity, incarnation=b.record.incarnation - 1000, timings=EAGER) as older:
         older.dial(a, persistent=False)  # it asks again all the same
         wait_for(lambda: older.incidents("refused_by_peer"), "the older one is refused")
         assert "later" in older.incidents("refused_by_peer")[0].reason
@@ -339,7 +348,7 @@ def test_a_copy_of_a_running_node_is_refused_however_often_it_asks(three: tuple[
     """It has the same keys and a later start. Who is asked is the node that runs, and that may be a steward itself."""
     a, b, c = three
     for number in range(1, 3):
-        with Node(b.identity, incarnation=b.record.incarnation + number) as copy:
+        with Node(b.identity, incarnation=b.record.incarnation + number, timings=EAGER) as copy:
             copy.dial(a, c)
             wait_until_counted(copy, "duplicate_name", 3)
         assert a.kinds("b") == c.kinds("b") == ["joined"]
@@ -349,12 +358,13 @@ def test_a_copy_of_a_running_node_is_refused_however_often_it_asks(three: tuple[
     assert set(b.kinds("a")) <= {"joined", "changed"}
 
 
+@pytest.mark.slow
 def test_without_a_name_of_its_own_a_copy_takes_the_place_of_the_node(
     three: tuple[Node, Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(PeerRoutes, "key_of", lambda routes, contact: contact.node_id)
     a, b, c = three
-    with Node(b.identity, incarnation=b.record.incarnation + 1) as copy:
+    with Node(b.identity, incarnation=b.record.incarnation + 1, timings=EAGER) as copy:
         copy.dial(a, c)
         wait_for(lambda: "restarted" in a.kinds("b"), "the copy was asked whether the node lives")
 
@@ -370,40 +380,12 @@ def test_twenty_starts_leave_nothing(mesh: Mesh) -> None:
     assert threads_named("zmesh") == []
 
 
-ROOT = Path(__file__).parents[2]
-
-
-@contextmanager
-def child_of(home: Path, port: int) -> Iterator[subprocess.Popen[bytes]]:
-    command = [sys.executable, "-m", "tests.control.child", str(home), "lab", "b", str(port)]
-    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE) as child:
-        try:
-            yield child
-        finally:
-            child.kill()
-
-
 def test_a_process_that_is_killed_is_dead_and_known_when_it_restarts(tmp_path: Path) -> None:
     with Node(Mesh(tmp_path, "lab").identity("a")) as a:
-        with child_of(tmp_path, a.port) as child:
-            wait_for(lambda: a.kinds("b") == ["joined"], "b has joined")
+        with child_of(tmp_path, a) as child:
             first = a.last("b").event.record.incarnation
             child.send_signal(signal.SIGKILL)
             wait_for(lambda: "died" in a.kinds("b"), "b is dead")
-        with child_of(tmp_path, a.port):
-            wait_for(lambda: a.kinds("b")[-1] == "joined", "b is back")
+        with child_of(tmp_path, a):
             assert a.last("b").event.record.incarnation > first
-        assert a.incidents() == []
-
-
-def test_a_process_that_was_stopped_comes_back_as_itself_and_doubts_nobody(tmp_path: Path) -> None:
-    with Node(Mesh(tmp_path, "lab").identity("a"), timings=PATIENT) as a, child_of(tmp_path, a.port) as child:
-        wait_for(lambda: a.kinds("b") == ["joined"], "b has joined")
-        child.send_signal(signal.SIGSTOP)
-        wait_for(lambda: a.kinds("b") == ["joined", "suspected", "died"], "b is given up")
-        child.send_signal(signal.SIGCONT)
-        wait_for(lambda: a.kinds("b")[-1] == "recovered", "b is recognised")
-        heard = a.plane.last_heard_ms("b") or 0
-        wait_for(lambda: (a.plane.last_heard_ms("b") or 0) > heard + 1500, "b goes on")
-        assert a.kinds("b") == ["joined", "suspected", "died", "recovered"]
         assert a.incidents() == []

@@ -118,7 +118,7 @@ def test_the_place_of_a_sender_that_is_cancelled_goes_to_the_next(
         await asyncio.sleep(0)
         grant()  # enough for one of them
         first.cancel()  # before it could go on
-        await until(second.done, "the other sender goes on", 5.0)
+        await until(second.done, "the other sender goes on")
         assert first.cancelled()
         await second
 
