@@ -166,7 +166,7 @@ class IncidentLog:
         A caller that knows itself what is news passes ``always``: its incident stands alone, and is not counted.
         """
         if always:
-            self._notify(Incident(kind=kind.value, reason=reason, source=source, count=1))
+            self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))
             return True
         self._counts[kind] += 1
         return self._tell(kind, source, reason)
@@ -191,12 +191,12 @@ class IncidentLog:
 
     def counts(self) -> dict[str, int]:
         """The number of incidents of each kind. Safe in any thread."""
-        return {kind.value: count for kind, count in dict(self._counts).items()}
+        return {str(kind): count for kind, count in dict(self._counts).items()}
 
     def _tell(self, kind: IncidentKind, source: str, reason: str) -> bool:
         told = self._told.setdefault(kind, {})
         is_new = source not in told and len(told) < MAX_SOURCES
         if is_new:
             told[source] = None
-            self._notify(Incident(kind=kind.value, reason=reason, source=source, count=self._counts[kind]))
+            self._notify(Incident(kind=str(kind), reason=reason, source=source, count=self._counts[kind]))
         return is_new
