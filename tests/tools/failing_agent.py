@@ -1,4 +1,4 @@
-"""For ``zmesh-node --agent``: agent 9, which fails at every message until there is a file ``well`` beside its home."""
+"""For ``zmesh-node --agent``: agent 9, which fails at every message until the node's directory has a file ``well``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ class Failing:
     agent_id = 9
     capabilities = ("fail",)
 
+    def __init__(self) -> None:
+        self._directory = Path.cwd()
+
     def handle(self, message: zmesh.AgentMessage) -> None:
-        if not Path("well").exists():
+        if not (self._directory / "well").exists():
             raise ValueError(f"cannot do {message.payload.decode()}")
-        print(f"did {message.payload.decode()}", flush=True)
+        (self._directory / f"did {message.payload.decode()}").touch()

@@ -1,14 +1,24 @@
-"""Running ``zmesh-node`` and ``zmesh`` as real processes, on pipes or on a real terminal.
+"""Running ``zmesh-node`` and ``zmesh``: within this process, or as real processes on pipes or on a real terminal.
 
+| | within this process | as a real process |
+|---|---|---|
+| a node | ``node_here`` | ``start_node``, ``node_on_a_terminal`` |
+| a command that a running node executes | ``through_door`` | ``run``, ``Program`` |
+| a command that reads files, or joins as a client | ``run_here`` | ``run``, ``Program`` |
+
+A real process takes ten times as long. It is for what only a process has: signals, standard streams, a terminal.
 Everything waits for a condition, with ``PATIENCE_S`` as the bound of a test that has failed.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fcntl
+import functools
 import io
 import json
+import logging
 import os
 import pty
 import re
@@ -19,21 +29,33 @@ import sys
 import termios
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 from unittest import mock
 
+import pytest
+
 from perf._servers import free_port
-from zmesh.config import PORTS_PER_NODE
-from zmesh.tools import cli, node
+from zmesh.config import PORTS_PER_NODE, NetworkConfig
+from zmesh.tools import cli, door, door_server, node
+from zmesh.tools.terminal import StopRequest
 
 PATIENCE_S = 90.0  # for what takes a second or two on an idle machine
+POLL_S = 0.05
 ROOT = Path(__file__).parents[2]
 _newer = ROOT / "build" / "newer-python"
-NEWER_PYTHON = _newer / "bin" / "python" if (_newer / ".installed").exists() else None  # `make test` installs it
+NEWER_PYTHON = _newer / "bin" / "python" if (_newer / ".installed").exists() else None  # `make test-all` installs it
 Event = dict[str, Any]
 UNBUFFERED = {"PYTHONUNBUFFERED": "1"}  # for the examples, which only print
+DEFAULT_TIMES = {
+    "ZMESH_PRESET": ""
+}  # for tests of the defaults, and those that wait until a silent node counts as dead
+
+
+def slow(*cases: object) -> list[Any]:
+    """These cases of a parametrised test, for ``make test-all``."""
+    return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.slow) for case in cases]
 
 
 def node_port() -> int:
@@ -49,6 +71,11 @@ def environment(home: Path, more: Mapping[str, str] | None = None) -> dict[str, 
     return inherited | ours | dict(more or {})
 
 
+def config_of(home: Path, **more: Any) -> NetworkConfig:
+    """For a node of the test itself, beside the programs of this home."""
+    return NetworkConfig(home=home, listen="tcp://127.0.0.1:0", mdns=False, preset="patient", **more)
+
+
 def command(program: str, *arguments: str) -> list[str]:
     """The command line of ``zmesh-node`` or ``zmesh``."""
     module = {"zmesh-node": "zmesh.tools.node", "zmesh": "zmesh.tools.door"}[program]
@@ -60,39 +87,13 @@ def example(name: str, *arguments: str) -> list[str]:
     return [sys.executable, str(ROOT / "examples" / f"{name}.py"), *arguments]
 
 
-def run(program: str, *arguments: str, home: Path, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    """Run the program to its end."""
-    return subprocess.run(
-        command(program, *arguments),
-        env=environment(home),
-        cwd=home,
-        input=stdin,
-        capture_output=True,
-        check=False,
-        timeout=PATIENCE_S,
-    )
-
-
-def run_here(program: str, *arguments: str, home: Path) -> subprocess.CompletedProcess[bytes]:
-    """As ``run``, in this process: for what is refused before anything begins, in a hundredth of the time."""
-    main = {"zmesh-node": node.main, "zmesh": cli.main}[program]
-    said, errors = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
-    with (
-        mock.patch.dict(os.environ, environment(home), clear=True),
-        contextlib.chdir(home),
-        contextlib.redirect_stdout(said),
-        contextlib.redirect_stderr(errors),
-    ):
-        code = main(arguments)
-    return subprocess.CompletedProcess(arguments, code, *(stream.buffer.getvalue() for stream in (said, errors)))
-
-
-@contextlib.contextmanager
-def joining_patiently() -> Iterator[None]:
-    """For ``run_here`` with a short ``--timeout``: it limits the command, and not the joining before it."""
-    joined = cli.joined
-    with mock.patch.object(cli, "joined", lambda config, _timeout_s: joined(config, PATIENCE_S)):
-        yield
+def soon(found: Callable[[], Any], complaint: str) -> Any:
+    """Ask again and again until the answer is true, and return it."""
+    deadline = time.monotonic() + PATIENCE_S
+    while not (answer := found()):
+        assert time.monotonic() < deadline, complaint
+        time.sleep(POLL_S)
+    return answer
 
 
 def statuses(members: Callable[[], list[Event]]) -> dict[str, str]:
@@ -100,62 +101,31 @@ def statuses(members: Callable[[], list[Event]]) -> dict[str, str]:
     deadline = time.monotonic() + PATIENCE_S
     while "inactive" in (found := {member["node_id"]: member["status"] for member in members()}).values():
         assert time.monotonic() < deadline, found
-        time.sleep(0.05)
+        time.sleep(POLL_S)
     return found
 
 
-class Program:
-    """A running program with JSON events, or plain lines, on standard output, and commands on standard input."""
+class Running:
+    """A program that runs, with JSON events, or plain lines, on standard output, and commands on standard input."""
 
-    def __init__(self, arguments: list[str], *, home: Path, more: Mapping[str, str] | None = None) -> None:
+    def __init__(self) -> None:
         self.events: list[Event] = []
-        self._news = threading.Condition()
-        self._process = subprocess.Popen(
-            arguments,
-            env=environment(home, more),
-            cwd=home,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            start_new_session=True,  # a group of its own, with all that it starts
-        )
         self._errors: list[str] = []
-        self._readers = [threading.Thread(target=self._read), threading.Thread(target=self._read_errors)]
-        for reader in self._readers:
-            reader.start()
+        self._news = threading.Condition()
+        self._has_ended = False
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        self.wait()
+    def write(self, line: str) -> None:
+        """Give it a line on standard input."""
+        raise NotImplementedError
 
     def type(self, line: str) -> Event:
         """Give it a command and return the result, or the error."""
         seen = len(self.events)
         self.write(line)
         return self.expect(lambda event: event["event"] in ("result", "error"), since=seen)
-
-    def write(self, line: str) -> None:
-        """Give it a line on standard input."""
-        assert self._process.stdin is not None
-        self._process.stdin.write(f"{line}\n")
-        self._process.stdin.flush()
-
-    def write_until(self, line: str, heard_by: Program, part: str) -> None:
-        """Give it the line again and again until the other one prints ``part``.
-
-        For groups alone: somebody who has just been seen to join may still be a moment from being subscribed.
-        """
-        deadline = time.monotonic() + PATIENCE_S
-        while not any(part in event["text"] for event in heard_by.events if event["event"] == "line"):
-            assert time.monotonic() < deadline, f"{line!r} is not heard among {heard_by.events}"
-            self.write(line)
-            with heard_by._news:
-                heard_by._news.wait(1.0)
 
     def expect(self, wanted: Callable[[Event], bool], since: int = 0) -> Event:
         """The first such event, when it is there."""
@@ -164,12 +134,12 @@ class Program:
             return next((event for event in self.events[since:] if wanted(event)), None)
 
         with self._news:
-            self._news.wait_for(lambda: found() is not None or self._has_ended(), PATIENCE_S)
+            self._news.wait_for(lambda: found() is not None or self._has_ended, PATIENCE_S)
         event = found()
         assert event is not None, f"no such event among {self.events}; standard error: {''.join(self._errors)}"
         return event
 
-    def event(self, name: str, **fields: object) -> Event:
+    def event(self, name: str, /, **fields: object) -> Event:
         """The first event of this name with these fields, when it is there."""
         return self.expect(lambda event: event["event"] == name and fields.items() <= event.items())
 
@@ -189,9 +159,80 @@ class Program:
         """Wait for something that the program does, and does not print."""
         deadline = time.monotonic() + PATIENCE_S
         while not condition():
-            assert not self._has_ended(), f"{complaint}: {''.join(self._errors)}"
+            assert not self._has_ended, f"{complaint}: {''.join(self._errors)}"
             assert time.monotonic() < deadline, complaint
             time.sleep(0.01)
+
+    def _note(self, output: str) -> None:
+        with self._news:
+            for line in output.removesuffix("\n").split("\n"):
+                self.events.append(
+                    json.loads(line) if line.startswith("{") else {"event": "line", "text": line.strip()}
+                )
+            self._news.notify_all()
+
+    def _note_end(self) -> None:
+        with self._news:
+            self._has_ended = True
+            self._news.notify_all()
+
+
+# -- real processes ----------------------------------------------------------------------------------------------------
+
+
+def run(program: str, *arguments: str, home: Path, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    """Run the program to its end."""
+    return subprocess.run(
+        command(program, *arguments),
+        env=environment(home),
+        cwd=home,
+        input=stdin,
+        capture_output=True,
+        check=False,
+        timeout=PATIENCE_S,
+    )
+
+
+class Program(Running):
+    """A real process, which is killed at the end of its ``with``."""
+
+    def __init__(self, arguments: list[str], *, home: Path, more: Mapping[str, str] | None = None) -> None:
+        super().__init__()
+        self._process = subprocess.Popen(
+            arguments,
+            env=environment(home, more),
+            cwd=home,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,  # a group of its own, with all that it starts
+        )
+        self._readers = [threading.Thread(target=self._read), threading.Thread(target=self._read_errors)]
+        for reader in self._readers:
+            reader.start()
+
+    def __exit__(self, *_: object) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self.wait()
+
+    def write(self, line: str) -> None:
+        assert self._process.stdin is not None
+        self._process.stdin.write(f"{line}\n")
+        self._process.stdin.flush()
+
+    def write_until(self, line: str, heard_by: Program, part: str) -> None:
+        """Give it the line again and again until the other one prints ``part``.
+
+        For groups alone: somebody who has just been seen to join may still be a moment from being subscribed.
+        """
+        deadline = time.monotonic() + PATIENCE_S
+        while not any(part in event["text"] for event in heard_by.events if event["event"] == "line"):
+            assert time.monotonic() < deadline, f"{line!r} is not heard among {heard_by.events}"
+            self.write(line)
+            with heard_by._news:
+                heard_by._news.wait(1.0)
 
     def signal(self, signum: signal.Signals) -> None:
         """Send a signal."""
@@ -225,19 +266,13 @@ class Program:
                 stream.close()
         return code, "".join(self._errors)
 
-    def _has_ended(self) -> bool:
-        return not self._readers[0].is_alive()
-
     def _read(self) -> None:
         assert self._process.stdout is not None
-        for line in self._process.stdout:
-            with self._news:
-                self.events.append(
-                    json.loads(line) if line.startswith("{") else {"event": "line", "text": line.strip()}
-                )
-                self._news.notify_all()
-        with self._news:
-            self._news.notify_all()
+        try:
+            for line in self._process.stdout:
+                self._note(line)
+        finally:
+            self._note_end()
 
     def _read_errors(self) -> None:
         assert self._process.stderr is not None
@@ -247,6 +282,7 @@ class Program:
 def start_node(home: Path, *arguments: str, more: Mapping[str, str] | None = None) -> Program:
     """A ``zmesh-node --json`` on the loopback interface."""
     listen = () if "--listen" in arguments else ("--listen", f"tcp://127.0.0.1:{node_port()}")
+    home.mkdir(parents=True, exist_ok=True)
     return Program(command("zmesh-node", "--json", *listen, *arguments), home=home, more=more)
 
 
@@ -306,3 +342,159 @@ def node_on_a_terminal(home: Path, *arguments: str) -> Iterator[Terminal]:
         yield terminal
     finally:
         terminal.close()
+
+
+# -- within this process -----------------------------------------------------------------------------------------------
+
+
+_shell_parser = functools.cache(cli.shell_parser)  # building it takes longer than most commands
+
+
+class _NodeThread(threading.Thread):
+    """Runs the event loop of a ``NodeHere``."""
+
+
+class _Errors(io.StringIO):
+    """Standard error of the program in one thread. Programs share the root logger, so it omits the others' records."""
+
+    def __init__(self, thread: threading.Thread, written: list[str]) -> None:
+        super().__init__()
+        self._thread, self._written = thread, written
+
+    def write(self, text: str) -> int:
+        writer = threading.current_thread()
+        if writer is self._thread or not (isinstance(writer, _NodeThread) or writer is threading.main_thread()):
+            self._written.append(text)
+        return len(text)
+
+
+@contextlib.contextmanager
+def _as_a_process(variables: Mapping[str, str], directory: Path, **streams: object) -> Iterator[None]:
+    """Give a program its variables, directory and standard streams, and undo what it does to signals."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    try:
+        with (
+            mock.patch.dict(os.environ, variables, clear=True),
+            contextlib.chdir(directory),
+            mock.patch.multiple(sys, **streams),
+            mock.patch.object(cli, "shell_parser", _shell_parser),
+            mock.patch.object(door_server, "shell_parser", _shell_parser),
+        ):
+            yield
+    finally:
+        for number, handler in handlers.items():
+            if signal.getsignal(number) is not handler:
+                signal.signal(number, handler)
+
+
+def _run_to_its_end(
+    main: Callable[[Sequence[str]], int],
+    arguments: Sequence[str],
+    variables: Mapping[str, str],
+    directory: Path,
+    stdin: bytes,
+) -> subprocess.CompletedProcess[bytes]:
+    given, said = (io.TextIOWrapper(io.BytesIO(data), encoding="utf-8", write_through=True) for data in (stdin, b""))
+    errors: list[str] = []
+    with _as_a_process(
+        variables, directory, stdin=given, stdout=said, stderr=_Errors(threading.current_thread(), errors)
+    ):
+        code = main(arguments)
+    return subprocess.CompletedProcess(arguments, code, said.buffer.getvalue(), "".join(errors).encode())
+
+
+def run_here(program: str, *arguments: str, home: Path, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    """Run the program to its end. ``zmesh`` asks no running node here: it reads files, or joins as a client."""
+    main = {"zmesh-node": node.main, "zmesh": cli.main}[program]
+    return _run_to_its_end(main, arguments, environment(home), home, stdin)
+
+
+def through_door(
+    *arguments: str, home: Path, stdin: bytes = b"", cwd: Path | None = None, more: Mapping[str, str] | None = None
+) -> subprocess.CompletedProcess[bytes]:
+    """Run ``zmesh`` to its end as a shell does: a node of this home executes the command, if one runs and can."""
+    return _run_to_its_end(door.main, arguments, environment(home, more), cwd or home, stdin)
+
+
+@contextlib.contextmanager
+def joining_patiently() -> Iterator[None]:
+    """For ``run_here`` with a short ``--timeout``: it limits the command, and not the joining before it."""
+    joined = cli.joined
+    with mock.patch.object(cli, "joined", lambda config, _timeout_s: joined(config, PATIENCE_S)):
+        yield
+
+
+class _Output(io.StringIO):
+    """Standard output of a ``NodeHere``, to which the program writes whole lines."""
+
+    def __init__(self, note: Callable[[str], None]) -> None:
+        super().__init__()
+        self._note = note
+
+    def write(self, text: str) -> int:
+        if text.strip("\n"):
+            self._note(text)
+        return len(text)
+
+
+class NodeHere(Running):
+    """``zmesh-node`` in a thread, with real sockets and a real door. It leaves the mesh at the end of its ``with``.
+
+    The program reads its variables, its directory and its streams while it starts. Those belong to the whole process,
+    so the constructor waits until the node is ready or has ended. The node cannot change to another mesh.
+    """
+
+    def __init__(self, arguments: Sequence[str], *, home: Path, more: Mapping[str, str] | None = None) -> None:
+        super().__init__()
+        self._code: int | None = None
+        self._stop = StopRequest(())
+        self._started = threading.Event()
+        self._log_level = logging.getLogger().level
+        self._stdin, self._keys = (open(end, mode, 0) for end, mode in zip(os.pipe(), ("rb", "wb"), strict=True))  # noqa: SIM115
+        self._thread = _NodeThread(target=self._run, args=(arguments,), name="zmesh-node", daemon=True)
+        streams = {"stdin": self._stdin, "stdout": _Output(self._note), "stderr": _Errors(self._thread, self._errors)}
+        with (
+            _as_a_process(environment(home, more), home, path=[*sys.path], **streams),  # --agent extends the path
+            mock.patch.object(node, "stop_on_signals", return_value=contextlib.nullcontext(self._stop)),
+            mock.patch.object(node, "tell_systemd", self._note_readiness),
+        ):
+            self._thread.start()
+            assert self._started.wait(PATIENCE_S), f"it does not start: {self.events}"
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+        logging.getLogger().setLevel(self._log_level)  # nodes that end in another order leave each other's level behind
+
+    def write(self, line: str) -> None:
+        self._keys.write(f"{line}\n".encode())
+
+    def stop(self) -> tuple[int | None, str]:
+        """Make it leave, as SIGTERM does. Returns what ``wait`` returns."""
+        with contextlib.suppress(RuntimeError):  # its loop has just been closed
+            self._stop.receive(signal.SIGTERM, None)
+        return self.wait()
+
+    def wait(self) -> tuple[int | None, str]:
+        """The exit code and what was written to standard error."""
+        self._thread.join(PATIENCE_S)
+        assert not self._thread.is_alive(), "it does not end"
+        self._keys.close()
+        self._stdin.close()
+        return self._code, "".join(self._errors)
+
+    def _note_readiness(self, _state: str) -> None:
+        asyncio.get_running_loop().call_soon(self._started.set)  # it takes its standard input in this turn of the loop
+
+    def _run(self, arguments: Sequence[str]) -> None:
+        try:
+            self._code = node.main(arguments)
+        finally:
+            self._note_end()
+            self._started.set()
+
+
+def node_here(home: Path, *arguments: str, more: Mapping[str, str] | None = None) -> NodeHere:
+    """A ``zmesh-node --json`` on the loopback interface, which has printed its banner or has ended."""
+    listen = () if "--listen" in arguments else ("--listen", f"tcp://127.0.0.1:{node_port()}")
+    home.mkdir(parents=True, exist_ok=True)
+    return NodeHere(["--json", *listen, *arguments], home=home, more=more)

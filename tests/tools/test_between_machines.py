@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -13,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import Machine, MachineFactory
-from tests.tools.programs import PATIENCE_S, Program, Terminal, command, environment
+from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, Terminal, command, through_door
 
 SECOND_LINK = "mesh1"
 COUNT = 50
@@ -23,25 +22,12 @@ def start(machine: Machine, home: Path, *arguments: str, mdns: bool = False) -> 
     """A ``zmesh-node --json`` with its usual ports on all interfaces of a machine; it offers a pusher, too."""
     home.mkdir(exist_ok=True)
     inside = machine.inside(command("zmesh-node", "--json", "--agent", "tests.tools.pusher:Pusher", *arguments))
-    return Program(inside, home=home, more={"ZMESH_MDNS": str(int(mdns)), "ZMESH_LISTEN": ""})
+    return Program(inside, home=home, more={"ZMESH_MDNS": str(int(mdns)), "ZMESH_LISTEN": "", **DEFAULT_TIMES})
 
 
-def invite(machine: Machine, home: Path) -> str:
-    """What ``zmesh invite`` prints on the machine that founded the mesh."""
-    return str(json.loads(ask(machine, home, "invite", "--json"))["join"])
-
-
-def ask(machine: Machine, home: Path, *arguments: str) -> str:
-    """What ``zmesh`` prints on a machine."""
-    done = subprocess.run(
-        machine.inside(command("zmesh", *arguments)),
-        env=environment(home),
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=PATIENCE_S,
-    )
-    return done.stdout
+def invite(home: Path) -> str:
+    """What ``zmesh invite`` prints on the machine that founded the mesh. Its door is a file, and we reach it."""
+    return str(json.loads(through_door("invite", "--json", home=home).stdout)["join"])
 
 
 def echo_agent(node: Program) -> int:
@@ -122,7 +108,7 @@ def test_two_machines_enrol_and_talk(namespaces: MachineFactory, tmp_path: Path,
     left, right = namespaces(2, ipv4=family == "ipv4", ipv6=family == "ipv6")
     with start(left, tmp_path / "left", "--name", "left") as first:
         first.event("banner")
-        join = invite(left, tmp_path / "left")
+        join = invite(tmp_path / "left")
         with start(right, tmp_path / "right", "--name", "right", "--join", join) as second:
             know_each_other(first, second)
             assert second.type("request echo hi")["from_node"] in ("left", "right")
@@ -196,7 +182,7 @@ def test_a_cut_is_told_on_both_sides_and_its_end_too(namespaces: MachineFactory,
         nodes = [stack.enter_context(start(machines[0], tmp_path / "n0", "--name", "n0"))]
         nodes[0].event("banner")
         for machine, name in zip(machines[1:], ("n1", "n2"), strict=True):
-            join = invite(machines[0], tmp_path / "n0")
+            join = invite(tmp_path / "n0")
             nodes.append(stack.enter_context(start(machine, tmp_path / name, "--name", name, "--join", join)))
         know_each_other(*nodes)
         machines[2].isolate()
@@ -204,7 +190,7 @@ def test_a_cut_is_told_on_both_sides_and_its_end_too(namespaces: MachineFactory,
         assert [node["node_id"] for node in cut["missing"]] == ["n0", "n1"]
         members = nodes[2].type("members")["nodes"]
         assert [node["status"] for node in members] == ["disconnected", "disconnected", "active"]
-        assert ask(machines[2], tmp_path / "n2", "members").count("  cut off  ") == 2
+        assert through_door("members", home=tmp_path / "n2").stdout.count(b"  cut off  ") == 2
         push(nodes[2], echo_agent(nodes[0]), "late")
         machines[2].reconnect()
         nodes[2].expect(lambda event: event["event"] == "mesh_status" and event["is_whole"])

@@ -16,28 +16,38 @@ from typing import Any
 import pytest
 
 from tests.tools.programs import (
+    DEFAULT_TIMES,
     PATIENCE_S,
     ROOT,
     UNBUFFERED,
+    NodeHere,
     Program,
     Terminal,
     command,
     environment,
     example,
     joining_patiently,
+    node_here,
     node_port,
-    run,
     run_here,
+    slow,
     start_node,
     statuses,
+    through_door,
 )
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Program]:
+def node(tmp_path: Path) -> Iterator[NodeHere]:
     """A running node of the home ``tmp_path``."""
-    with start_node(tmp_path, "--name", "desk") as started:
-        started.event("banner")
+    with node_here(tmp_path, "--name", "desk") as started:
+        yield started
+
+
+@pytest.fixture
+def watchful(tmp_path: Path) -> Iterator[NodeHere]:
+    """As ``node``, but it soon notices that another one is silent."""
+    with node_here(tmp_path, "--name", "desk", more=DEFAULT_TIMES) as started:
         yield started
 
 
@@ -49,13 +59,10 @@ def founded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return home
 
 
-@pytest.fixture(scope="module")
-def lasting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The home of a node that runs on, for tests that only need one to be there."""
-    home = tmp_path_factory.mktemp("lasting")
-    with start_node(home, "--name", "desk") as started:
-        started.event("banner")
-        yield home
+@pytest.fixture
+def running(node: NodeHere, tmp_path: Path) -> Path:
+    """The home of a running node."""
+    return tmp_path
 
 
 def objects(output: bytes) -> list[dict[str, Any]]:
@@ -71,7 +78,7 @@ def test_init_makes_a_mesh_once(tmp_path: Path) -> None:
     assert second.stderr.count(b"\n") == 1
     (mesh_id,) = re.findall(rb"\(id ([0-9a-f]{32})\)", first.stdout)
     assert b"(id " + mesh_id + b", founded on this machine)" in second.stderr
-    with start_node(tmp_path, "--mesh", "lab") as started:
+    with node_here(tmp_path, "--mesh", "lab") as started:
         assert started.event("banner")["mesh"] == "lab"
 
 
@@ -82,10 +89,9 @@ def test_init_as_json(tmp_path: Path) -> None:
     assert Path(founded["directory"]).is_dir()
 
 
-def test_init_on_a_machine_that_joined_says_that_it_did(node: Program, tmp_path: Path) -> None:
+def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path: Path) -> None:
     joined = tmp_path / "joined"
-    joined.mkdir()
-    with start_node(joined, "--join", node.event("banner")["join"]) as other:
+    with node_here(joined, "--join", node.event("banner")["join"]) as other:
         other.event("banner")
     ended = run_here("zmesh", "init", home=joined)
     assert ended.returncode == 2
@@ -140,12 +146,11 @@ def test_settings_may_stand_before_the_command(tmp_path: Path) -> None:
     assert founded["directory"] == str(tmp_path / "elsewhere" / "lab")
 
 
-def test_invite_makes_a_join_string_that_works(node: Program, tmp_path: Path) -> None:
+def test_invite_makes_a_join_string_that_works(node: NodeHere, tmp_path: Path) -> None:
     invited = run_here("zmesh", "invite", "--valid", "60", home=tmp_path)
     assert (invited.returncode, invited.stdout.count(b"\n")) == (0, 1)
     other = tmp_path / "other"
-    other.mkdir()
-    with start_node(other, "--name", "other", "--join", invited.stdout.decode().strip()) as joiner:
+    with node_here(other, "--name", "other", "--join", invited.stdout.decode().strip()) as joiner:
         assert joiner.event("node_joined")["node"]["node_id"] == "desk"
 
 
@@ -156,8 +161,8 @@ def test_invite_needs_a_node_to_ask_or_its_address(tmp_path: Path) -> None:
     assert (given["event"], given["addresses"], given["valid_s"]) == ("invitation", ["tcp://10.0.0.5:7650"], 3600)
 
 
-def test_members_and_agents_are_listed(node: Program, tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "second") as second:
+def test_members_and_agents_are_listed(node: NodeHere, tmp_path: Path) -> None:
+    with node_here(tmp_path, "--name", "second") as second:
         second.event("node_joined")
         members = statuses(lambda: objects(run_here("zmesh", "members", "--json", home=tmp_path).stdout))
         assert members == {"desk": "active", "second": "active"}
@@ -167,34 +172,35 @@ def test_members_and_agents_are_listed(node: Program, tmp_path: Path) -> None:
         assert [line.split()[0] for line in text.splitlines()] == ["desk", "second"]
 
 
-def test_a_node_that_stands_still_is_not_shown_as_active(node: Program, tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_node_that_stands_still_is_not_shown_as_active(watchful: NodeHere, tmp_path: Path) -> None:
     """The others have not noticed when the client asks them: what they say is not what it has heard itself."""
-    with start_node(tmp_path, "--name", "second") as second:
+    with start_node(tmp_path, "--name", "second", more=DEFAULT_TIMES) as second:
         second.event("agent_added")
-        node.event("agent_added")
+        watchful.event("agent_added")
         second.signal(signal.SIGSTOP)
-        members = objects(run_here("zmesh", "members", "--json", home=tmp_path).stdout)
+        members = objects(run_here("zmesh", "members", "--preset", "lan", "--json", home=tmp_path).stdout)
         active = {member["node_id"]: member["last_heartbeat"] for member in members if member["status"] == "active"}
         assert active["desk"] > 0
         assert active.get("second", 0) == 0, "it is called active, and as heard"
-        lines = run_here("zmesh", "members", home=tmp_path).stdout.decode().splitlines()
+        lines = run_here("zmesh", "members", "--preset", "lan", home=tmp_path).stdout.decode().splitlines()
         assert [line for line in lines if line.startswith("second ") and " active  " in line] == []
-        node.event("node_died")
-        assert b"! second: it cannot be reached now" in run("zmesh", "losses", "--all", home=tmp_path).stderr
-        assert b"second cannot be reached now" in run("zmesh", "policy", "remove", home=tmp_path).stdout
+        watchful.event("node_died")
+        assert b"! second: it cannot be reached now" in through_door("losses", "--all", home=tmp_path).stderr
+        assert b"second cannot be reached now" in through_door("policy", "remove", home=tmp_path).stdout
         second.signal(signal.SIGCONT)
 
 
-def test_agents_can_be_asked_for_by_capability(lasting: Path) -> None:
-    (echo,) = objects(run_here("zmesh", "agents", "--capability", "echo", "--json", home=lasting).stdout)
+def test_agents_can_be_asked_for_by_capability(running: Path) -> None:
+    (echo,) = objects(run_here("zmesh", "agents", "--capability", "echo", "--json", home=running).stdout)
     assert (echo["event"], echo["capabilities"], echo["node_id"]) == ("agent", ["echo"], "desk")
     assert (echo["load"], echo["outstanding"], echo["breaker"], echo["weight"]) == (0, 0, "closed", 1)
-    assert run_here("zmesh", "agents", "--capability", "fly", "--json", home=lasting).stdout == b""
+    assert run_here("zmesh", "agents", "--capability", "fly", "--json", home=running).stdout == b""
 
 
-def test_a_sent_message_is_delivered(node: Program, tmp_path: Path) -> None:
+def test_a_sent_message_is_delivered(node: NodeHere, tmp_path: Path) -> None:
     agent_id = node.event("banner")["agents"][0]["agent_id"]
-    sent = run("zmesh", "send", str(agent_id), "-", home=tmp_path, stdin=b"\xff from a pipe")
+    sent = through_door("send", str(agent_id), "-", home=tmp_path, stdin=b"\xff from a pipe")
     assert (sent.returncode, sent.stderr) == (0, b"")
     assert node.event("message")["encoding"] == "base64"
     (result,) = objects(run_here("zmesh", "send", "echo", "hi", "--json", home=tmp_path).stdout)
@@ -202,15 +208,15 @@ def test_a_sent_message_is_delivered(node: Program, tmp_path: Path) -> None:
     assert node.event("message", payload="hi")["from_node"].startswith("desk/")
 
 
-def test_an_answer_is_printed_byte_for_byte(lasting: Path) -> None:
+def test_an_answer_is_printed_byte_for_byte(running: Path) -> None:
     payload = bytes(range(256)) * 1000
-    answered = run("zmesh", "request", "echo", "-", home=lasting, stdin=payload)
+    answered = through_door("request", "echo", "-", home=running, stdin=payload)
     assert (answered.returncode, answered.stdout, answered.stderr) == (0, payload, b"")
-    (result,) = objects(run_here("zmesh", "request", "echo", "hi", "--json", home=lasting).stdout)
+    (result,) = objects(run_here("zmesh", "request", "echo", "hi", "--json", home=running).stdout)
     assert (result["event"], result["payload"], result["from_node"]) == ("answer", "hi", "desk")
 
 
-def test_listen_prints_what_is_said(node: Program, tmp_path: Path) -> None:
+def test_listen_prints_what_is_said(node: NodeHere, tmp_path: Path) -> None:
     arguments = command("zmesh", "listen", "--group", "lab", "--id", "77", "--count", "3", "--json")
     with Program(arguments, home=tmp_path) as listener:
         listener.event("listening", agent_id=77, groups=["lab"])
@@ -222,7 +228,7 @@ def test_listen_prints_what_is_said(node: Program, tmp_path: Path) -> None:
         assert heard == {"to the group": "lab", "to everybody": None, "to you": None}
 
 
-def test_a_pattern_is_listened_to_and_published_to_by_names(node: Program, tmp_path: Path) -> None:
+def test_a_pattern_is_listened_to_and_published_to_by_names(node: NodeHere, tmp_path: Path) -> None:
     arguments = command(
         "zmesh", "listen", "--group", "rooms.*", "--last-values", "--id", "77", "--count", "2", "--json"
     )
@@ -243,8 +249,8 @@ def test_a_pattern_is_listened_to_and_published_to_by_names(node: Program, tmp_p
     assert b"stands for many groups" in refused.stderr
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
-def test_listening_ends_well_when_interrupted(node: Program, tmp_path: Path, signum: signal.Signals) -> None:
+@pytest.mark.parametrize("signum", [*slow(signal.SIGINT), signal.SIGTERM])
+def test_listening_ends_well_when_interrupted(node: NodeHere, tmp_path: Path, signum: signal.Signals) -> None:
     with Program(command("zmesh", "listen", "--json"), home=tmp_path) as listener:
         agent_id = listener.event("listening")["agent_id"]
         if signum == signal.SIGINT:  # once is enough
@@ -266,7 +272,8 @@ def test_nobody_there_is_code_4(tmp_path: Path) -> None:
     assert ended.stderr.count(b"\n") == 1
 
 
-def test_a_client_whose_clock_is_wrong_is_told_so(node: Program, tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_client_whose_clock_is_wrong_is_told_so(node: NodeHere, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "import time\nreal = time.time_ns\ntime.time_ns = lambda: real() + 2 * 86_400 * 10**9\n", encoding="utf-8"
     )
@@ -293,22 +300,24 @@ def test_an_unreachable_bootstrap_address_is_nobody_too(tmp_path: Path) -> None:
     ("closed", "arguments", "code"),
     [
         ("<&-", "request echo -", 0),  # an empty payload
-        (">&-", "members", 0),
-        ("2>&-", "members --mesh none", 2),
         ("<&- >&- 2>&-", "request echo hi", 0),
         (">/dev/full", "members", 1),
-        (">/dev/full", "request echo hi", 1),
-        ("2>/dev/full", "members --mesh none", 2),
+        *slow(
+            (">&-", "members", 0),
+            ("2>&-", "members --mesh none", 2),
+            (">/dev/full", "request echo hi", 1),
+            ("2>/dev/full", "members --mesh none", 2),
+        ),
     ],
 )
-def test_streams_that_are_closed_or_full_crash_nothing(lasting: Path, closed: str, arguments: str, code: int) -> None:
+def test_streams_that_are_closed_or_full_crash_nothing(running: Path, closed: str, arguments: str, code: int) -> None:
     line = f"exec {' '.join(command('zmesh', *arguments.split()))} {closed}"
-    ended = subprocess.run(["bash", "-c", line], env=environment(lasting), capture_output=True, check=False, timeout=60)
+    ended = subprocess.run(["bash", "-c", line], env=environment(running), capture_output=True, check=False, timeout=60)
     told = b"zmesh: cannot write to standard output: No space left on device\n" if closed == ">/dev/full" else b""
     assert (ended.returncode, ended.stdout, ended.stderr) == (code, b"", told)
 
 
-def test_a_character_that_the_output_cannot_take_is_escaped(node: Program, tmp_path: Path) -> None:
+def test_a_character_that_the_output_cannot_take_is_escaped(node: NodeHere, tmp_path: Path) -> None:
     with Program(
         command("zmesh", "listen", "--id", "5", "--count", "1"), home=tmp_path, more={"PYTHONIOENCODING": "ascii"}
     ) as listener:
@@ -339,54 +348,56 @@ def test_an_interrupt_while_the_payload_is_typed_ends_it(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("words", ["send 7 x", "publish lab x"])
-def test_a_durable_message_without_a_node_to_keep_it_says_to_start_one(lasting: Path, words: str) -> None:
-    ended = run_here("zmesh", *words.split(), "--durable", home=lasting)  # it joins as a client
+def test_a_durable_message_without_a_node_to_keep_it_says_to_start_one(running: Path, words: str) -> None:
+    ended = run_here("zmesh", *words.split(), "--durable", home=running)  # it joins as a client
     assert ended.returncode != 0
     assert b"--durable needs a running node of this machine to keep the message: start 'zmesh-node'" in ended.stderr
 
 
-def test_a_sent_message_has_an_id_for_why(lasting: Path) -> None:
-    sent = run_here("zmesh", "send", "echo", "hi", home=lasting).stdout.decode()
+def test_a_sent_message_has_an_id_for_why(running: Path) -> None:
+    sent = run_here("zmesh", "send", "echo", "hi", home=running).stdout.decode()
     assert re.fullmatch(r"delivered 2 bytes to echo, as message \S+:\S+\n", sent)
 
 
-def test_a_slip_in_a_capability_is_said_while_it_waits(lasting: Path) -> None:
-    with contextlib.closing(Terminal(command("zmesh", "request", "ehco", "hi"), home=lasting)) as terminal:
+@pytest.mark.slow
+def test_a_slip_in_a_capability_is_said_while_it_waits(running: Path) -> None:
+    with contextlib.closing(Terminal(command("zmesh", "request", "ehco", "hi"), home=running)) as terminal:
         terminal.expect("no agent has the capability 'ehco'; did you mean 'echo'[?]: waiting for one, 10 s at most")
     with joining_patiently():
-        ended = run_here("zmesh", "request", "ehco", "hi", "--timeout", "1", home=lasting)
+        ended = run_here("zmesh", "request", "ehco", "hi", "--timeout", "1", home=running)
     assert ended.returncode == 4
     assert b"did you mean 'echo'?" in ended.stderr
 
 
-@pytest.mark.parametrize("form", ["--no-json", "--json", "--no-mdns"])  # with the last, it joins as a client
-def test_a_script_is_told_what_a_command_waits_for(lasting: Path, form: str) -> None:
-    asking = ("zmesh", "request", "nobody", "hi", form, "--timeout")
-    with Program(command(*asking, "90"), home=lasting) as waiting:
+@pytest.mark.parametrize("form", ["--no-json", *slow("--json", "--no-mdns")])  # with the last, it joins as a client
+def test_a_script_is_told_what_a_command_waits_for(running: Path, form: str) -> None:
+    asking = ("request", "nobody", "hi", form, "--timeout")
+    with Program(command("zmesh", *asking, "90"), home=running) as waiting:
         waiting.error("no agent has the capability 'nobody': waiting for one, 90 s at most\n")
         waiting.signal(signal.SIGINT)
         assert (waiting.wait()[0], waiting.events) == (130, [])
     if form != "--no-mdns":
-        ended = run(*asking, "0.1", home=lasting)
+        ended = through_door(*asking, "0.1", home=running)
         assert (ended.returncode, ended.stdout) == (4, b"")
 
 
-def test_a_message_for_a_dead_node_fails_as_soon_as_a_request(node: Program, tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "dies") as dies:
+@pytest.mark.slow
+def test_a_message_for_a_dead_node_fails_as_soon_as_a_request(watchful: NodeHere, tmp_path: Path) -> None:
+    with start_node(tmp_path, "--name", "dies", more=DEFAULT_TIMES) as dies:
         agent_id = str(dies.event("banner")["agents"][0]["agent_id"])
-        node.expect(lambda event: event["event"] == "agent_added" and str(event["agent"]["agent_id"]) == agent_id)
+        watchful.expect(lambda event: event["event"] == "agent_added" and str(event["agent"]["agent_id"]) == agent_id)
         dies.signal(signal.SIGKILL)
-        node.event("node_died")
+        watchful.event("node_died")
         for act in ("send", "request"):
-            ended = run("zmesh", act, agent_id, "hi", home=tmp_path)
+            ended = through_door(act, agent_id, "hi", home=tmp_path)
             assert (ended.returncode, ended.stdout) == (1, b"")
             assert b"node dies is silent and presumed dead" in ended.stderr
 
 
-@pytest.mark.parametrize("to", ["4", "fly"])
-def test_an_unknown_agent_is_code_4(lasting: Path, to: str) -> None:
+@pytest.mark.parametrize("to", ["4", *slow("fly")])
+def test_an_unknown_agent_is_code_4(running: Path, to: str) -> None:
     with joining_patiently():
-        ended = run_here("zmesh", "send", to, "hi", "--timeout", "0.5", home=lasting)
+        ended = run_here("zmesh", "send", to, "hi", "--timeout", "0.5", home=running)
     assert (ended.returncode, ended.stdout) == (4, b"")
     assert b"'zmesh agents' lists them" in ended.stderr
 
@@ -420,6 +431,7 @@ def test_items_are_printed_as_they_come_and_an_interrupt_reaches_the_handler(tmp
         teller.line("the listener left after")
 
 
+@pytest.mark.slow
 def test_the_items_of_a_stream_are_one_answer_to_a_plain_request(tmp_path: Path) -> None:
     with Program(example("storyteller", "tell"), home=tmp_path, more=UNBUFFERED) as teller:
         teller.line("the storyteller is here")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -54,22 +55,31 @@ def test_bash_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
     assert sorted(done.stdout.split()) == wanted
 
 
+@pytest.mark.system
 @pytest.mark.skipif(shutil.which("fish") is None, reason="fish is not installed")
 @pytest.mark.parametrize(("line", "wanted"), LINES)
 def test_fish_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
     (tmp_path / "zmesh.fish").write_text(script("fish", tmp_path))
     ask = f"cd {tmp_path}; source zmesh.fish; rm zmesh.fish; complete -C '{line}'"
-    done = subprocess.run(["fish", "-c", ask], capture_output=True, text=True, check=True, timeout=60)
+    variables = {"PATH": os.environ["PATH"], "HOME": str(tmp_path)}  # fish makes folders in its home
+    done = subprocess.run(["fish", "-c", ask], env=variables, capture_output=True, text=True, check=True, timeout=60)
     assert (sorted(each.split()[0] for each in done.stdout.splitlines()), done.stderr) == (wanted, "")
 
 
+@pytest.fixture(scope="module")
+def zsh_home(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Where zsh keeps the list of its own completions, which takes most of its time to make."""
+    return tmp_path_factory.mktemp("zsh")
+
+
+@pytest.mark.system
 @pytest.mark.skipif(shutil.which("zsh") is None, reason="zsh is not installed")
 @pytest.mark.parametrize(("line", "wanted"), LINES)
-def test_zsh_completes(line: str, wanted: list[str], tmp_path: Path) -> None:
+def test_zsh_completes(line: str, wanted: list[str], zsh_home: Path) -> None:
     *words, last = line.split(" ")
     quoted = " ".join(f"'{word}'" for word in (*words, last))
     ask = f"COMP_WORDS=({quoted}); COMP_CWORD={len(words)}; compgen -F _zmesh -- '{last}'"  # as bashcompinit does
-    program = f"ZDOTDIR={tmp_path}\n{script('zsh', tmp_path)}\n{ask}"
+    program = f"ZDOTDIR={zsh_home}\n{script('zsh', zsh_home)}\n{ask}"
     done = subprocess.run(["zsh", "-fc", program], capture_output=True, text=True, check=False, timeout=60)
     offered = sorted(word for word in done.stdout.split() if word.startswith(last))  # zsh itself filters them later
     assert (offered, done.stderr) == (wanted, "")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-import signal
 import sqlite3
 from pathlib import Path
 from typing import Any
@@ -13,24 +12,19 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.tools.programs import PATIENCE_S, ROOT, Program, run, run_here, start_node
+from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, through_door
 
 AGENT = ("--agent", "tests.tools.failing_agent:Failing")
 
 
-def start_failing(home: Path, name: str = "desk") -> Program:
+def start_failing(home: Path, name: str = "desk") -> NodeHere:
     """A node whose agent 9 gives up at once."""
-    return start_node(home, "--name", name, "--durable-attempts", "1", *AGENT, more={"PYTHONPATH": str(ROOT)})
+    return node_here(home, "--name", name, "--durable-attempts", "1", *AGENT)
 
 
-def stop(node: Program) -> None:
-    node.signal(signal.SIGTERM)
-    assert node.wait()[0] == 0
-
-
-async def send(home: Path, node: Program, texts: list[str]) -> None:
+async def send(home: Path, node: NodeHere, texts: list[str]) -> None:
     """Durable messages to agent 9, each of which becomes a dead letter."""
-    config = zmesh.NetworkConfig(home=home, node_id="sender", listen="tcp://127.0.0.1:0", mdns=False)
+    config = config_of(home, node_id="sender")
     network = zmesh.AgentNetwork(config)
     await network.join_network(node.event("banner")["addresses"])
     try:
@@ -47,7 +41,7 @@ def fill(home: Path, *texts: str) -> None:
     """Have the stopped node ``desk`` hold a dead letter for each text."""
     with start_failing(home) as node:
         asyncio.run(send(home, node, list(texts)))
-        stop(node)
+        assert node.stop()[0] == 0
 
 
 @pytest.fixture(scope="module")
@@ -99,8 +93,8 @@ def test_the_letters_of_a_stopped_node_are_listed_replayed_and_purged(tmp_path: 
 
     (tmp_path / "well").touch()
     with start_failing(tmp_path) as node:
-        node.line("did one")
-        stop(node)
+        node.wait_until((tmp_path / "did one").exists, "the letter is not handed out")
+        assert node.stop()[0] == 0
     assert letters(tmp_path, "purge", "--all")[0]["purged"] == 1
     assert letters(tmp_path, "list") == []
     assert run_here("zmesh", "dead-letters", "list", "--node", "desk", home=tmp_path).stdout == b"no dead letters\n"
@@ -115,9 +109,8 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_door(tmp_path: Path) 
         incident = node.event("incident", kind="dead_letter")
         assert "'zmesh dead-letters list'" in incident["reason"]
 
-        with start_node(tmp_path, "--name", "attic") as other:  # which commands ask first, unless they name a node
-            other.event("banner")
-            asked = run("zmesh", "dead-letters", "list", "--node", "desk", "--json", home=tmp_path)
+        with node_here(tmp_path, "--name", "attic"):  # which commands ask first, unless they name a node
+            asked = through_door("dead-letters", "list", "--node", "desk", "--json", home=tmp_path)
         assert [json.loads(line)["error"] for line in asked.stdout.splitlines()] == [
             "ValueError: cannot do one",
             "ValueError: cannot do two",
@@ -126,9 +119,9 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_door(tmp_path: Path) 
         assert (first["to_agent"], first["error"]) == (9, "ValueError: cannot do one")
         assert node.type("replay 4711")["error"] == "UsageError"
         (tmp_path / "well").touch()
-        asked = run("zmesh", "dead-letters", "replay", str(first["letter"]), "--node", "desk", home=tmp_path)
+        asked = through_door("dead-letters", "replay", str(first["letter"]), "--node", "desk", home=tmp_path)
         assert asked.stdout == b"1 handed out again\n"
-        node.line("did one")
+        node.wait_until((tmp_path / "did one").exists, "the letter is not handed out")
         assert node.type(f"purge {first['letter']}")["text"] == f"no dead letter 1 here (there are {second['letter']})"
         assert node.type(f"replay {second['letter']} 12")["replayed"] == 1
         assert node.type("replay 1 2 3")["error"] == "UsageError"
@@ -140,7 +133,7 @@ def leave_waiting(home: Path, *receivers: int) -> None:
     """Have the stopped node ``desk`` hold a message for each of these agents."""
 
     async def leave() -> None:
-        config = zmesh.NetworkConfig(home=home, node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
+        config = config_of(home, node_id="desk")
         async with zmesh.AgentNetwork(config) as network:
             agent = await network.register_agent(7)
             await asyncio.gather(*(agent.send(to, b"old", durable=True) for to in receivers))
@@ -161,7 +154,7 @@ def test_messages_that_wait_for_nobody_are_counted_and_purged(filled: Path) -> N
     assert b"waiting messages to agent 12345" in run_here("zmesh", "audit", "search", home=filled).stdout
 
     async def send_again() -> bytes:
-        config = zmesh.NetworkConfig(home=filled, node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
+        config = config_of(filled, node_id="desk")
         async with zmesh.AgentNetwork(config) as network:
             receiver = await network.register_agent(12)
             await receiver.send(12, b"new", durable=True)
@@ -172,16 +165,15 @@ def test_messages_that_wait_for_nobody_are_counted_and_purged(filled: Path) -> N
 
 def test_the_advice_about_waiting_messages_ends_the_doctor_s_complaint(tmp_path: Path) -> None:
     leave_waiting(tmp_path, 12345)
-    with start_node(tmp_path) as node:
+    with node_here(tmp_path) as node:
         reason = node.event("incident", kind="messages_elsewhere")["reason"]
         purge = "dead-letters purge --waiting --node desk --to"
         assert f"'zmesh {purge} ID'" in reason
-        assert b"durable messages wait" in run("zmesh", "doctor", home=tmp_path).stdout
-        assert run("zmesh", *purge.split(), "12345", home=tmp_path).stdout == b"1 purged\n"
-        assert b"durable messages wait" not in run("zmesh", "doctor", home=tmp_path).stdout
-        with start_node(tmp_path, "--name", "desk") as desk:
-            desk.event("banner")
-            refused = run("zmesh", *purge.split(), "12345", home=tmp_path)
+        assert b"durable messages wait" in through_door("doctor", home=tmp_path).stdout
+        assert through_door(*purge.split(), "12345", home=tmp_path).stdout == b"1 purged\n"
+        assert b"durable messages wait" not in through_door("doctor", home=tmp_path).stdout
+        with node_here(tmp_path, "--name", "desk"):
+            refused = through_door(*purge.split(), "12345", home=tmp_path)
         assert (refused.returncode, b"--waiting needs a stopped one" in refused.stderr) == (2, True)
 
 
@@ -190,7 +182,7 @@ def test_another_agent_can_have_them(filled: Path) -> None:
     assert (replayed["event"], replayed["replayed"]) == ("replayed", 1)
 
     async def read() -> bytes:
-        config = zmesh.NetworkConfig(home=filled, node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
+        config = config_of(filled, node_id="desk")
         async with zmesh.AgentNetwork(config) as network:
             return (await anext(await network.register_agent(12))).payload
 
@@ -201,23 +193,21 @@ def test_another_agent_can_have_them(filled: Path) -> None:
 def test_a_running_node_finds_who_has_a_capability(filled: Path) -> None:
     replay = ("dead-letters", "replay", "1", "--node", "desk", "--to")
     assert "cannot choose an agent that can echo: start it first" in refusal(filled, *replay[1:], "echo")
-    with start_node(filled, "--name", "desk") as node:
-        node.event("banner")
-        assert b"no active agent has the capability 'ehco'" in run("zmesh", *replay, "ehco", home=filled).stderr
-        assert run("zmesh", *replay, "echo", home=filled).stdout == b"1 sent to an agent that can echo\n"
+    with node_here(filled, "--name", "desk"):
+        assert b"no active agent has the capability 'ehco'" in through_door(*replay, "ehco", home=filled).stderr
+        assert through_door(*replay, "echo", home=filled).stdout == b"1 sent to an agent that can echo\n"
 
 
 def test_an_id_that_nobody_has_is_told(filled: Path) -> None:
-    with start_node(filled, "--name", "desk") as node:
-        node.event("banner")
-        said = run("zmesh", "dead-letters", "replay", "1", "--to", "999888", "--node", "desk", home=filled)
+    with node_here(filled, "--name", "desk"):
+        said = through_door("dead-letters", "replay", "1", "--to", "999888", "--node", "desk", home=filled)
         assert said.stdout == b"1 sent to agent 999888\n"
         assert b"no agent has the id 999888 now" in said.stderr
 
 
 def test_those_of_a_running_program_are_for_its_own_calls(filled: Path) -> None:
     async def ask() -> str:
-        config = zmesh.NetworkConfig(home=filled, node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
+        config = config_of(filled, node_id="desk")
         async with zmesh.AgentNetwork(config):
             return await asyncio.to_thread(refusal, filled, "list", "--node", "desk")
 
@@ -288,8 +278,7 @@ def letter_id(home: Path) -> str:
 
 
 def test_a_message_is_followed_over_the_mesh_and_at_the_prompt(tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "desk", *AGENT, more={"PYTHONPATH": str(ROOT)}) as node:
-        node.event("banner")
+    with node_here(tmp_path, "--name", "desk", *AGENT) as node:
         sent = json.loads(run_here("zmesh", "send", "9", "x", "--json", home=tmp_path).stdout)
         ended = run_here("zmesh", "why", sent["message_id"], "--json", home=tmp_path)
         said = json.loads(ended.stdout)
@@ -310,8 +299,7 @@ def test_a_message_is_followed_over_the_mesh_and_at_the_prompt(tmp_path: Path) -
 
 
 def test_a_message_that_a_client_has_sent_is_known_after_it_has_left(tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "desk") as node:
-        node.event("banner")
+    with node_here(tmp_path, "--name", "desk"):
         text = run_here("zmesh", "send", "echo", "hello", home=tmp_path).stdout.decode().strip()
         assert text.startswith("delivered 5 bytes to echo, as message desk/")
         message_id = text.rpartition(" ")[2]
@@ -337,8 +325,7 @@ def test_a_node_that_is_not_there_or_has_nothing_is_told(filled: Path) -> None:
     ended = run_here("zmesh", "why", message_id + "f", "--node", "desk", home=filled)
     assert (ended.returncode, ended.stdout) == (4, b"")
     assert b"not in its journal, or no longer there" in ended.stderr
-    with start_node(filled, "--name", "desk") as node:
-        node.event("banner")
+    with node_here(filled, "--name", "desk"):
         ended = run_here("zmesh", "why", message_id, "--node", "desk", home=filled)
         assert ended.returncode == 2
         assert b"the node 'desk' is running: leave --node out" in ended.stderr

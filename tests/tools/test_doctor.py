@@ -14,7 +14,18 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import MachineFactory
-from tests.tools.programs import PATIENCE_S, Event, command, environment, node_port, run, run_here, start_node
+from tests.tools.programs import (
+    DEFAULT_TIMES,
+    PATIENCE_S,
+    Event,
+    command,
+    environment,
+    node_here,
+    node_port,
+    run_here,
+    start_node,
+    through_door,
+)
 from zmesh import Incident
 from zmesh.core.rulings import Ruling, Standing
 from zmesh.security.certificates import why_revoked
@@ -64,36 +75,34 @@ def about(kind: str, name: str, event: Event) -> bool:
     return event["event"] == kind and event["node"]["node_id"] == name
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Of a node that is alone."""
     home = tmp_path_factory.mktemp("alone")
-    with start_node(home, "--name", "desk") as node:
-        node.event("banner")
+    with node_here(home, "--name", "desk"):
         yield home
 
 
 def test_a_node_that_is_alone_says_what_to_ask_on_the_other_machine(home: Path) -> None:
-    said = run("zmesh", "doctor", "--json", home=home).stdout
+    said = through_door("doctor", "--json", home=home).stdout
     assert advice_on(said, "has met no other node").startswith("on the other machine: zmesh doctor tcp://127.0.0.1:")
     assert "without --listen tcp://127.0.0.1" in advice_on(said, "only programs of this machine")
 
 
+@pytest.mark.slow
 def test_a_program_that_has_ended_is_a_fault_only_if_it_did_not_say_so(tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "desk") as desk:
-        desk.event("banner")
+    with node_here(tmp_path, "--name", "desk", more=DEFAULT_TIMES) as desk:
         with (
-            start_node(tmp_path, "--name", "ends") as ends,
-            start_node(tmp_path, "--name", "dies") as dies,
+            node_here(tmp_path, "--name", "ends", more=DEFAULT_TIMES) as ends,
+            start_node(tmp_path, "--name", "dies", more=DEFAULT_TIMES) as dies,
         ):
-            for node, name in ((ends, "ends"), (dies, "dies")):
-                node.event("banner")
+            for name in ("ends", "dies"):
                 desk.expect(partial(about, "node_joined", name))
-            ends.signal(signal.SIGTERM)
+            ends.stop()
             dies.signal(signal.SIGKILL)
             desk.expect(partial(about, "node_left", "ends"))
             desk.expect(partial(about, "node_died", "dies"))
-        said = run("zmesh", "doctor", "--json", home=tmp_path).stdout
+        said = through_door("doctor", "--json", home=tmp_path).stdout
     faults = [text for text, (is_well, _) in findings(said).items() if not is_well]
     assert [text for text in faults if "ends" in text] == []
     assert "check that its machine is on and its node runs" in advice_on(said, "dies is disconnected")
@@ -105,23 +114,23 @@ def test_without_a_node_it_says_to_start_one(tmp_path: Path) -> None:
 
 
 def test_a_node_that_is_there_answers_at_all_ports(home: Path, tmp_path: Path) -> None:
-    member = json.loads(run("zmesh", "members", "--json", home=home).stdout.splitlines()[0])
+    member = json.loads(through_door("members", "--json", home=home).stdout.splitlines()[0])
     address = f"tcp://127.0.0.1:{member['port']}"
     said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
     assert findings(said)[f"all ports of a node answer at {address}"] == (True, None)
 
 
 def test_a_node_of_another_mesh_has_to_be_joined(home: Path, tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "lamp") as lamp:
+    with node_here(tmp_path, "--name", "lamp") as lamp:
         (address,) = lamp.event("banner")["addresses"]
         for _ in range(2):  # asking leaves nothing behind that is taken for a further fault
-            asked = run("zmesh", "doctor", address, "--json", home=home)
+            asked = through_door("doctor", address, "--json", home=home)
             assert "zmesh-node --join STRING" in advice_on(asked.stdout, f"the node at {address} is of another mesh")
             assert [text for text in findings(asked.stdout) if "cannot join at" in text] == []
 
 
 def test_the_exit_code_says_whether_there_are_faults(home: Path, tmp_path: Path) -> None:
-    for asked in (run("zmesh", "doctor", home=home), run_here("zmesh", "doctor", home=tmp_path)):
+    for asked in (through_door("doctor", home=home), run_here("zmesh", "doctor", home=tmp_path)):
         faults = asked.stdout.count(b"!!")
         assert faults
         assert (asked.returncode, asked.stderr.startswith(b"zmesh: %d fault" % faults)) == (1, True)

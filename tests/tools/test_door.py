@@ -15,19 +15,29 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import PATIENCE_S, Program, command, environment, joining_patiently, run, run_here, start_node
+from tests.tools.programs import (
+    PATIENCE_S,
+    Program,
+    command,
+    environment,
+    joining_patiently,
+    node_here,
+    run,
+    run_here,
+    slow,
+    start_node,
+    through_door,
+)
 from zmesh.tools.door_socket import short_name
 
 VARYING = ("time_ms", "last_heartbeat", "message_id", "wall_ms", "connection")
 
 
-@pytest.fixture(scope="module")
-def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Of a node that runs on, far down in a directory: a Unix socket's own name has 107 bytes at most."""
-    home = tmp_path_factory.mktemp("of-a-node") / ("far-down-" * 8) / ("and-further-" * 4)
-    home.mkdir(parents=True)
-    with start_node(home, "--name", "desk") as started:
-        started.event("banner")
+@pytest.fixture
+def home(tmp_path: Path) -> Iterator[Path]:
+    """Of a running node, far down in a directory: a Unix socket's own name has 107 bytes at most."""
+    home = tmp_path / ("far-down-" * 8) / ("and-further-" * 4)
+    with node_here(home, "--name", "desk"):
         yield home
 
 
@@ -46,20 +56,22 @@ def comparable(output: bytes) -> list[object]:
     "line",
     [
         "members",
-        "members --json",
         "agents --json",
-        "agents --capability echo",
         "send echo hi",
-        "request echo hi",
         "request --stream echo hi",
-        "publish lab hi",
-        "state get colour",
         "state get nothing",
-        "state list --json",
-        "state counter visits",
-        "raft status",
-        "why desk:1:desk:1",
-        "request ehco hi --timeout 0.5",
+        *slow(  # joining waits for news of the mesh each time
+            "members --json",
+            "agents --capability echo",
+            "request echo hi",
+            "publish lab hi",
+            "state get colour",
+            "state list --json",
+            "state counter visits",
+            "raft status",
+            "why desk:1:desk:1",
+            "request ehco hi --timeout 0.5",
+        ),
         "send 18446744073709551616 hi",
         "dead-letters list",
         "invite --valid 0",
@@ -68,7 +80,7 @@ def comparable(output: bytes) -> list[object]:
     ],
 )
 def test_a_node_answers_as_whoever_joins_does(home: Path, line: str) -> None:
-    asked = run("zmesh", *line.split(), home=home)
+    asked = through_door(*line.split(), home=home)
     with joining_patiently():
         joined = run_here("zmesh", *line.split(), home=home)
     assert (asked.returncode, asked.stderr) == (joined.returncode, joined.stderr)
@@ -82,39 +94,27 @@ def test_a_payload_comes_from_standard_input_byte_for_byte(home: Path) -> None:
 
 def test_variables_and_a_file_of_settings_are_those_of_the_shell(home: Path, tmp_path: Path) -> None:
     (tmp_path / "settings.toml").write_text("json = true\n")
-    from_home = os.path.relpath(tmp_path / "settings.toml", Path.home())
-    for file in ("settings.toml", f"~/{from_home}"):
-        ended = subprocess.run(
-            command("zmesh", "members", "--config", file),
-            env=environment(home),
-            cwd=tmp_path,
-            capture_output=True,
-            check=True,
-            timeout=PATIENCE_S,
-        )
+    for file, cwd in (("settings.toml", tmp_path), ("~/settings.toml", home)):
+        ended = through_door("members", "--config", file, home=home, cwd=cwd, more={"HOME": str(tmp_path)})
+        assert ended.returncode == 0
         assert json.loads(ended.stdout.splitlines()[0])["node_id"] == "desk"
 
 
 def test_a_probe_finds_the_node_that_is_to_log_more(home: Path) -> None:
     """Containers have one set of variables for both."""
-    variables = environment(home, {"ZMESH_LOG_LEVEL": "info"})
-    for more in [], ["--log-level", "debug"]:
-        done = subprocess.run(command("zmesh", "ready", *more), env=variables, check=False, timeout=PATIENCE_S)
-        assert done.returncode == 0
+    for flags in [], ["--log-level", "debug"]:
+        assert through_door("ready", *flags, home=home, more={"ZMESH_LOG_LEVEL": "info"}).returncode == 0
 
 
 def test_a_home_may_be_named_as_it_is_seen_from_the_shell(home: Path) -> None:
-    line = command("zmesh", "tokens", "--home", home.name)
-    done = subprocess.run(
-        line, env=environment(home), cwd=home.parent, capture_output=True, check=False, timeout=PATIENCE_S
-    )
+    done = through_door("tokens", "--home", home.name, home=home, cwd=home.parent)
     assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_a_durable_message_waits_for_nobody(home: Path) -> None:
-    sent = run("zmesh", "send", "4711", "hi", "--durable", home=home)
+    sent = through_door("send", "4711", "hi", "--durable", home=home)
     assert re.fullmatch(r"stored 2 bytes for 4711, as message \S+:\S+\n", sent.stdout.decode())
-    published = run("zmesh", "publish", "empty", "hi", "--durable", home=home)
+    published = through_door("publish", "empty", "hi", "--durable", home=home)
     assert (published.returncode, published.stdout) == (4, b"")
     assert b"nobody else is in group 'empty'" in published.stderr
 
@@ -128,7 +128,7 @@ def test_a_command_whose_reader_has_gone_is_not_carried_out_again(home: Path) ->
             line, env=environment(home), stdout=nowhere, stderr=subprocess.PIPE, check=False, timeout=PATIENCE_S
         )
     assert (done.returncode, done.stderr) == (1, b"")
-    assert run("zmesh", "state", "counter", "visits-of-nobody", home=home).stdout.split()[-1] == b"1"
+    assert through_door("state", "counter", "visits-of-nobody", home=home).stdout.split()[-1] == b"1"
 
 
 def test_a_command_ends_with_the_shell_that_gave_it(home: Path) -> None:
@@ -138,22 +138,21 @@ def test_a_command_ends_with_the_shell_that_gave_it(home: Path) -> None:
         listener.wait()
     with Program(command("zmesh", "listen", "--id", "5", "--count", "1"), home=home) as listener:
         listener.line("listening as agent 5")  # else: agent 5 is registered on this node already
-        assert run("zmesh", "send", "5", "hi", home=home).returncode == 0
+        assert through_door("send", "5", "hi", home=home).returncode == 0
         assert listener.wait() == (0, "")
 
 
 def test_a_command_that_is_interrupted_is_no_failure_of_the_node(tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "desk") as node:
-        node.event("banner")
+    with node_here(tmp_path, "--name", "desk") as node:
         with Program(command("zmesh", "listen"), home=tmp_path) as listener:
             listener.line("listening as agent")
             listener.signal(signal.SIGKILL)
             listener.wait()
-        assert run("zmesh", "request", "echo", "hi", home=tmp_path).stdout == b"hi"
-        node.signal(signal.SIGTERM)
-        assert node.wait() == (0, "")
+        assert through_door("request", "echo", "hi", home=tmp_path).stdout == b"hi"
+        assert node.stop() == (0, "")
 
 
+@pytest.mark.slow
 def test_a_node_that_is_killed_meanwhile_is_an_error_and_leaves_nothing_in_the_way(tmp_path: Path) -> None:
     with start_node(tmp_path, "--name", "desk") as node:
         node.event("banner")
@@ -162,18 +161,18 @@ def test_a_node_that_is_killed_meanwhile_is_an_error_and_leaves_nothing_in_the_w
             node.signal(signal.SIGKILL)
             code, error = listener.wait()
         assert (code, "has stopped" in error) == (1, True)
-    assert run("zmesh", "members", "--timeout", "0.5", home=tmp_path).returncode == 4
-    with start_node(tmp_path, "--name", "desk") as node:
-        node.event("banner")
-        assert run("zmesh", "request", "echo", "hi", home=tmp_path).stdout == b"hi"
+    assert through_door("members", "--timeout", "0.5", home=tmp_path).returncode == 4
+    with node_here(tmp_path, "--name", "desk"):
+        assert through_door("request", "echo", "hi", home=tmp_path).stdout == b"hi"
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
     with start_node(tmp_path, "--name", "desk") as node:
         node.event("banner")
         node.signal(signal.SIGSTOP)
         try:
-            ended = run("zmesh", "members", "--timeout", "0.5", home=tmp_path)
+            ended = through_door("members", "--timeout", "0.5", home=tmp_path)
             assert (ended.returncode, ended.stdout) == (4, b"")
             assert b"the node 'desk' of this machine" in ended.stderr
             assert b"does not answer" in ended.stderr
@@ -182,16 +181,16 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
 
 
 def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
-    with start_node(tmp_path, "--name", "desk") as started, socket.socket(socket.AF_UNIX) as hanging:
-        started.event("banner")
+    with node_here(tmp_path, "--name", "desk"), socket.socket(socket.AF_UNIX) as hanging:
         door = tmp_path / "default" / "nodes" / "asked-first" / "door"
         door.parent.mkdir()
         with short_name(door) as name:
             hanging.bind(name)
         hanging.listen()
-        assert run("zmesh", "ready", home=tmp_path).returncode == 0
+        assert through_door("ready", home=tmp_path).returncode == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_is_busy_is_waited_for(tmp_path: Path) -> None:
     """Else the command would join by itself, and say that no node runs."""
     door = tmp_path / "default" / "nodes" / "desk" / "door"
@@ -218,11 +217,11 @@ print(connection.recv(100))
 """
 
 
+@pytest.mark.system
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 @pytest.mark.parametrize(("user", "greeting"), [(0, "b'\\x92\\xa5zmesh\\x01'"), (65534, "b''")])
 def test_another_user_gets_no_answer_even_if_the_files_let_it_in(tmp_path: Path, user: int, greeting: str) -> None:
-    with start_node(tmp_path, "--name", "desk") as node, tempfile.TemporaryDirectory() as public:
-        node.event("banner")
+    with node_here(tmp_path, "--name", "desk"), tempfile.TemporaryDirectory() as public:
         door = tmp_path / "default" / "nodes" / "desk" / "door"
         assert door.stat().st_mode & 0o777 == 0o600
         door.chmod(0o666)
@@ -249,4 +248,4 @@ def test_nonsense_and_haste_do_no_harm(home: Path) -> None:
             connection.shutdown(socket.SHUT_WR)
             while connection.recv(1000):
                 pass  # it ends by itself
-    assert run("zmesh", "request", "echo", "hi", home=home).stdout == b"hi"
+    assert through_door("request", "echo", "hi", home=home).stdout == b"hi"

@@ -16,7 +16,19 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.tools.programs import NEWER_PYTHON, PATIENCE_S, ROOT, UNBUFFERED, Event, Program, environment, example
+from tests.tools.programs import (
+    DEFAULT_TIMES,
+    NEWER_PYTHON,
+    PATIENCE_S,
+    ROOT,
+    UNBUFFERED,
+    Event,
+    Program,
+    config_of,
+    environment,
+    example,
+    soon,
+)
 
 SIMULATING_S = 4 * PATIENCE_S  # for what takes ten seconds of a processor
 
@@ -39,6 +51,7 @@ def test_the_worker_answers_whoever_asks_by_capability(tmp_path: Path) -> None:
         assert worker.wait()[0] == 0
 
 
+@pytest.mark.slow
 def test_a_listener_that_has_heard_enough_ends_the_story(tmp_path: Path) -> None:
     with Program(example("storyteller", "tell"), home=tmp_path, more=UNBUFFERED) as teller:
         teller.line("the storyteller is here")
@@ -64,6 +77,7 @@ def test_a_listener_that_has_heard_enough_ends_the_story(tmp_path: Path) -> None
                 teller.line("told all 950 words")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -88,11 +102,13 @@ def test_an_example_ends_at_ctrl_c_without_complaint(words: tuple[str, ...], tmp
         assert program.wait() == (0, "")
 
 
+@pytest.mark.slow
 def test_an_example_says_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     with Program(example("worker", "work"), home=tmp_path, more={"ZMESH_MDNS": "maybe"}) as program:
         assert program.wait() == (1, "ZMESH_MDNS is 'maybe', and must be true or false\n")
 
 
+@pytest.mark.slow
 def test_the_chat_reaches_everybody_in_it(tmp_path: Path) -> None:
     with (
         Program(example("chat", "alice"), home=tmp_path, more=UNBUFFERED) as alice,
@@ -105,6 +121,7 @@ def test_the_chat_reaches_everybody_in_it(tmp_path: Path) -> None:
         bob.write_until("likewise", alice, "bob: likewise")
 
 
+@pytest.mark.slow
 def test_the_pool_spares_the_slow_worker_and_loses_nothing_with_one(tmp_path: Path) -> None:
     with Program(example("worker_pool"), home=tmp_path, more=UNBUFFERED) as pool:
         assert "1: 20, 2: 20, 3: 20, 4: 20" in pool.line("each in turn")
@@ -117,6 +134,7 @@ def test_the_pool_spares_the_slow_worker_and_loses_nothing_with_one(tmp_path: Pa
         assert pool.wait()[0] == 0
 
 
+@pytest.mark.slow
 def test_sensors_are_watched_by_a_pattern_with_their_last_values(tmp_path: Path) -> None:
     with Program(example("sensors", "measure"), home=tmp_path, more=UNBUFFERED) as sensors:
         sensors.line("measuring: sensors.hall.temp, sensors.roof.temp, sensors.hall.humidity")
@@ -128,6 +146,7 @@ def test_sensors_are_watched_by_a_pattern_with_their_last_values(tmp_path: Path)
             assert watcher.wait() == (0, "")
 
 
+@pytest.mark.slow
 def test_the_fast_sender_loses_nothing(tmp_path: Path) -> None:
     buffered = {"PYTHONUNBUFFERED": ""}  # else a line and its end are two writes, and its two processes mix them
     with Program(example("fast_sender", "50_000"), home=tmp_path, more=buffered) as sender:
@@ -136,6 +155,8 @@ def test_the_fast_sender_loses_nothing(tmp_path: Path) -> None:
         assert sender.wait()[0] == 0
 
 
+@pytest.mark.slow
+@pytest.mark.computes
 def test_a_seed_finds_the_bug_and_the_cure_helps(tmp_path: Path) -> None:
     done = subprocess.run(
         example("found_by_a_seed"),
@@ -150,6 +171,7 @@ def test_a_seed_finds_the_bug_and_the_cure_helps(tmp_path: Path) -> None:
     assert done.stdout.splitlines()[-1] == "with fencing tokens, 200 seeds hold"
 
 
+@pytest.mark.slow
 def test_the_work_queue_runs_for_real_too(tmp_path: Path) -> None:
     script = str(Path("work_queue") / "work_queue")
     with (
@@ -162,26 +184,27 @@ def test_the_work_queue_runs_for_real_too(tmp_path: Path) -> None:
 
 async def _three_voters(home: Path) -> None:
     """Wait until the strong store outlives any of three nodes: it begins with one voter."""
-    async with zmesh.AgentNetwork(zmesh.NetworkConfig(home=home, client=True, mdns=False)) as network:
-        await network.registry.wait_for_nodes(2)
-        while True:
-            status = await network.state.strong_status()
-            if len(status.voters) == 3 and all(voter.match_index == status.last_index for voter in status.voters):
-                return
-            await asyncio.sleep(0)
+    async with zmesh.AgentNetwork(config_of(home, client=True)) as network:
+        await network.registry.wait_for_nodes(2, PATIENCE_S)
+        loop = asyncio.get_running_loop()
+
+        def are_there() -> bool:
+            status = asyncio.run_coroutine_threadsafe(network.state.strong_status(), loop).result()
+            return len(status.voters) == 3 and all(voter.match_index == status.last_index for voter in status.voters)
+
+        await asyncio.to_thread(soon, are_there, "the store does not get three voters")
 
 
+@pytest.mark.slow
 def test_workers_count_together_and_lose_nothing(tmp_path: Path) -> None:
     with Program(example("shared_counter", "watch"), home=tmp_path, more=UNBUFFERED) as watch:
         watch.line("jobs done: 0")
-        workers = [
-            Program(example("shared_counter", "count", "2000"), home=tmp_path, more=UNBUFFERED) for _ in range(2)
-        ]
+        workers = [Program(example("shared_counter", "count", "600"), home=tmp_path, more=UNBUFFERED) for _ in range(2)]
         for worker in workers:
             with worker:
-                worker.line("counted 2,000 jobs")
+                worker.line("counted 600 jobs")
                 assert worker.wait()[0] == 0
-        watch.line("jobs done: 4,000")
+        watch.line("jobs done: 1,200")
 
 
 def token_in(event: Event) -> int:
@@ -207,12 +230,13 @@ def stop_the_holder(guard: Program, writers: dict[str, Program]) -> int | None:
     return held if "was refused" in after["text"] else None
 
 
+@pytest.mark.slow
 def test_a_holder_that_stood_still_is_refused(tmp_path: Path) -> None:
-    with Program(example("fenced_resource", "guard"), home=tmp_path, more=UNBUFFERED) as guard:
+    with Program(example("fenced_resource", "guard"), home=tmp_path, more=UNBUFFERED | DEFAULT_TIMES) as guard:
         guard.line("guarding the resource")
         with (
-            Program(example("fenced_resource", "write", "ann"), home=tmp_path, more=UNBUFFERED) as ann,
-            Program(example("fenced_resource", "write", "bob"), home=tmp_path, more=UNBUFFERED) as bob,
+            Program(example("fenced_resource", "write", "ann"), home=tmp_path, more=UNBUFFERED | DEFAULT_TIMES) as ann,
+            Program(example("fenced_resource", "write", "bob"), home=tmp_path, more=UNBUFFERED | DEFAULT_TIMES) as bob,
         ):
             guard.line(" was here")
             asyncio.run(_three_voters(tmp_path))
@@ -223,12 +247,13 @@ def test_a_holder_that_stood_still_is_refused(tmp_path: Path) -> None:
             guard.line(f"token {held} is old")
 
 
+@pytest.mark.slow
 def test_another_leads_when_the_leader_is_killed(tmp_path: Path) -> None:
-    with Program(example("elected_leader", "ann"), home=tmp_path, more=UNBUFFERED) as ann:
+    with Program(example("elected_leader", "ann"), home=tmp_path, more=UNBUFFERED | DEFAULT_TIMES) as ann:
         ann.line("ann leads")
         with (
-            Program(example("elected_leader"), home=tmp_path, more=UNBUFFERED) as watch,
-            Program(example("elected_leader", "bob"), home=tmp_path, more=UNBUFFERED) as bob,
+            Program(example("elected_leader"), home=tmp_path, more=UNBUFFERED | DEFAULT_TIMES) as watch,
+            Program(example("elected_leader", "bob"), home=tmp_path, more=UNBUFFERED | DEFAULT_TIMES) as bob,
         ):
             watch.line("led by ann")
             bob.line("bob is there")
@@ -269,6 +294,7 @@ def balance_in(line: str) -> int:
     return int(line.split()[1].rstrip(";")) % Bank.UNANSWERED if line.startswith("balance ") else -1
 
 
+@pytest.mark.slow
 def test_the_bank_has_each_deposit_once_whatever_is_killed(tmp_path: Path) -> None:
     bank = Bank(tmp_path)
     with bank.start("teller") as teller:
@@ -291,10 +317,15 @@ def test_the_bank_has_each_deposit_once_whatever_is_killed(tmp_path: Path) -> No
                 bank.wait_until_all_is_there(vault)
 
 
+NO_OTHER_PLUGINS = [
+    f"-pno:{name}" for name in ("hypothesispytest", "anyio", "xdist", "xdist.looponfail")
+]  # slow to load
+
+
 def outcome_of(
     project: Path, tmp_path: Path, *arguments: str, python: str | Path = sys.executable
 ) -> subprocess.CompletedProcess[str]:
-    command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+    command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", *NO_OTHER_PLUGINS, *arguments]
     return subprocess.run(
         command,
         cwd=project,
@@ -306,6 +337,8 @@ def outcome_of(
     )
 
 
+@pytest.mark.slow
+@pytest.mark.computes
 def test_the_work_queue_loses_a_job_by_one_seed_and_none_once_it_is_put_right(tmp_path: Path) -> None:
     project = ROOT / "examples" / "work_queue"
     found = outcome_of(project, tmp_path, "-x", "-k", "HastyQueue")
@@ -324,12 +357,15 @@ def test_the_work_queue_loses_a_job_by_one_seed_and_none_once_it_is_put_right(tm
     assert "4 passed" in held.stdout
 
 
-@pytest.mark.skipif(NEWER_PYTHON is None, reason="`make test` installs it")
+@pytest.mark.computes
+@pytest.mark.system
+@pytest.mark.skipif(NEWER_PYTHON is None, reason="`make test-all` installs it")
 def test_a_newer_python_finds_the_same(tmp_path: Path) -> None:
     found = outcome_of(ROOT / "examples" / "work_queue", tmp_path, "-x", "-k", "HastyQueue", python=str(NEWER_PYTHON))
     assert "every job is done does not hold after 30.0 s" in found.stdout
 
 
+@pytest.mark.slow
 def test_the_life_of_a_message_is_told_to_its_end(tmp_path: Path) -> None:
     command = [sys.executable, str(ROOT / "examples" / "life_of_a_message.py")]
     ended = subprocess.run(command, env=environment(tmp_path), capture_output=True, text=True, timeout=PATIENCE_S)

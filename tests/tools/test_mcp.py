@@ -10,7 +10,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Self
@@ -18,7 +17,18 @@ from typing import Any, Self
 import pytest
 
 import zmesh.gateway.assistant
-from tests.tools.programs import PATIENCE_S, Program, command, environment, run_here, start_node
+from tests.tools.programs import (
+    PATIENCE_S,
+    Program,
+    command,
+    config_of,
+    environment,
+    node_here,
+    run_here,
+    slow,
+    soon,
+    through_door,
+)
 from zmesh.gateway.assistant import AllRights
 from zmesh.testing import Place, Simulation
 from zmesh.tools.assistant import Requests
@@ -84,19 +94,20 @@ class Assistant:
         return json.loads(result["content"][0]["text"])["result"]
 
 
-@pytest.fixture(scope="module")
-def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path]]:
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     """The homes of two machines of one mesh, on each of which a node runs."""
-    desk, lamp = (tmp_path_factory.mktemp(name) for name in ("desk", "lamp"))
+    desk, lamp = tmp_path / "desk", tmp_path / "lamp"
     with (
-        start_node(desk, "--name", "desk") as first,
-        start_node(lamp, "--join", first.event("banner")["join"], "--name", "lamp") as second,
+        node_here(desk, "--name", "desk") as first,
+        node_here(lamp, "--join", first.event("banner")["join"], "--name", "lamp") as second,
     ):
         for node in (first, second):
             node.event("agent_added")  # of the other one
         yield desk, lamp
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["legacy", "auto", "2026-07-28"])
 def test_the_protocol_s_own_client_is_satisfied(machines: tuple[Path, Path], version: str) -> None:
     mcp = pytest.importorskip("mcp")
@@ -104,9 +115,7 @@ def test_the_protocol_s_own_client_is_satisfied(machines: tuple[Path, Path], ver
     home = machines[0]
     told: list[str | None] = []
     # The server cannot join while this has its name, so the first call comes before it has joined.
-    namesake = zmesh.AgentNetwork(
-        zmesh.NetworkConfig(home=home, node_id="desk/assistant", listen="tcp://127.0.0.1:0", mdns=False)
-    )
+    namesake = zmesh.AgentNetwork(config_of(home, node_id="desk/assistant"))
 
     async def tell(progress: float, total: float | None, text: str | None) -> None:
         told.append(text)
@@ -153,12 +162,14 @@ def test_messages_come_again_if_the_assistant_gives_up_while_they_are_written() 
     assert [[message["text"] for message in answer] for answer in answers] == [["are you there?"]] * 2
 
 
+@pytest.mark.slow
 def test_an_assistant_without_a_mesh_is_told_how_to_join_one(tmp_path: Path) -> None:
     with Assistant(tmp_path, "ada") as ada:
         answer = ada.hear(ada.begin("tools/call", name="who", arguments={}))["result"]
         assert "zmesh-node" in json.loads(answer["content"][0]["text"])["note"]
 
 
+@pytest.mark.slow
 def test_an_assistant_is_told_when_a_message_to_an_unknown_id_arrives_and_how_to_drop_it(tmp_path: Path) -> None:
     with Assistant(tmp_path, "ada") as ada:
         told = ada.use("send", to="12345", text="hello")
@@ -171,8 +182,7 @@ def test_an_assistant_is_told_when_a_message_to_an_unknown_id_arrives_and_how_to
 def test_two_assistants_talk(machines: tuple[Path, Path]) -> None:
     with Assistant(machines[0], "ada") as ada, Assistant(machines[1], "bob") as bob:
         assert {"desk", "lamp"} <= {agent["on"] for agent in bob.use("who")}  # also at its first look
-        while "bob" not in [name for agent in ada.use("who") for name in agent["can"]]:
-            pass  # each look takes a moment
+        soon(lambda: "bob" in [name for agent in ada.use("who") for name in agent["can"]], "bob is not seen")
         ada.use("send", to="bob", text="are you there?")
         (message,) = bob.use("read", wait_s=PATIENCE_S)
         assert message["text"] == "are you there?"
@@ -187,12 +197,12 @@ def test_two_assistants_talk(machines: tuple[Path, Path]) -> None:
         assert too_late["result"]["isError"]
 
 
+@pytest.mark.slow
 def test_a_message_survives_the_death_of_whoever_was_reading_it(machines: tuple[Path, Path]) -> None:
     with Assistant(machines[0], "eve") as eve:
         with Assistant(machines[1], "fay") as fay:
             (own,) = [agent for agent in fay.use("who") if agent.get("you")]
-            while own["id"] not in [agent["id"] for agent in eve.use("who")]:
-                pass
+            soon(lambda: own["id"] in [agent["id"] for agent in eve.use("who")], "fay is not seen")
             eve.use("send", to="fay", text="first")
             assert [message["text"] for message in fay.use("read", wait_s=PATIENCE_S)] == ["first"]
             fay.kill()  # it has not asked for the next message: nobody knows whether it has done anything with this one
@@ -224,6 +234,7 @@ def test_an_answer_from_before_a_restart_does_not_reach_a_new_request(machines: 
         assert json.loads(kim.hear(question)["result"]["content"][0]["text"]) == {"result": "no"}
 
 
+@pytest.mark.slow
 def test_a_request_that_is_given_up_is_not_answered_and_others_are(machines: tuple[Path, Path]) -> None:
     with Assistant(machines[0], "gus") as gus:
         waiting = gus.begin("tools/call", name="read", arguments={"wait_s": 600})
@@ -231,33 +242,28 @@ def test_a_request_that_is_given_up_is_not_answered_and_others_are(machines: tup
         assert gus.use("ask", to="echo", text="still there?") == "still there?"
 
 
+@pytest.mark.slow
 def test_an_assistant_that_is_restarted_takes_over_from_the_process_before(machines: tuple[Path, Path]) -> None:
     with Assistant(machines[0], "joe") as before:
         before.use("read")
         before.begin("tools/call", name="read", arguments={"wait_s": 600})  # so it takes a moment to end
         with Assistant(machines[0], "joe") as after:
             before.end()
-            deadline = time.monotonic() + PATIENCE_S
-            while after.hear(after.begin("tools/call", name="read", arguments={}))["result"]["isError"]:
-                assert time.monotonic() < deadline, "it does not join"
+            read = {"name": "read", "arguments": {}}
+            soon(lambda: not after.hear(after.begin("tools/call", **read))["result"]["isError"], "it does not join")
 
 
-@pytest.mark.parametrize(
-    ("message", "code"),
-    [
-        ({"id": 1, "method": "tools/shout"}, -32601),
-        ({"id": 1, "method": "tools/call", "params": {"name": 5}}, -32600),
-        ({"id": 1, "method": "ping", "params": {"_meta": {"io.modelcontextprotocol/protocolVersion": "1"}}}, -32022),
-    ],
-)
-def test_what_is_no_request_of_the_protocol_gets_its_error(
-    machines: tuple[Path, Path], message: dict[str, object], code: int
-) -> None:
-    with Assistant(machines[0], "hal") as hal:
-        hal.say(message)
-        assert hal.hear(1)["error"]["code"] == code
+def test_what_is_no_request_of_the_protocol_gets_its_error(tmp_path: Path) -> None:
+    with Assistant(tmp_path, "hal") as hal:
+        for method, params, code in (
+            ("tools/shout", {}, -32601),
+            ("tools/call", {"name": 5}, -32600),
+            ("ping", {"_meta": {"io.modelcontextprotocol/protocolVersion": "1"}}, -32022),
+        ):
+            assert hal.hear(hal.begin(method, **params))["error"]["code"] == code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_read", [True, False])
 def test_requests_from_a_pipe_are_answered(machines: tuple[Path, Path], *, is_read: bool) -> None:
     """As people try a server: nothing more comes, and the answers are still wanted. Or nobody reads them."""
@@ -282,7 +288,7 @@ def test_requests_from_a_pipe_are_answered(machines: tuple[Path, Path], *, is_re
             assert [json.loads(line)["id"] for line in answers] == [1, 2]
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [*slow(signal.SIGINT), signal.SIGTERM])
 def test_a_signal_ends_it_well(number: signal.Signals, tmp_path: Path) -> None:
     """Some assistants end their servers so, and people who have started it in a terminal."""
     with Program(command("zmesh", "mcp"), home=tmp_path) as server:
@@ -302,17 +308,12 @@ def test_a_signal_ends_it_well(number: signal.Signals, tmp_path: Path) -> None:
     ],
 )
 def test_wrong_settings_are_said_at_once(tmp_path: Path, arguments: list[str], told: str) -> None:
-    ended = subprocess.run(
-        [*command("zmesh", "mcp"), *arguments],
-        env=environment(tmp_path),
-        capture_output=True,
-        check=False,
-        timeout=PATIENCE_S,
-    )
+    ended = through_door("mcp", *arguments, home=tmp_path)
     assert (ended.returncode, ended.stdout) == (2, b"")
     assert told in ended.stderr.decode()
 
 
+@pytest.mark.slow
 def test_the_log_has_no_warnings_of_libraries_unless_somebody_wants_them(tmp_path: Path) -> None:
     code = """
 import logging, sys

@@ -4,27 +4,23 @@ from __future__ import annotations
 
 import json
 import re
-import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import PATIENCE_S, Program, run, run_here, start_node
+from tests.tools.programs import NodeHere, node_here, run_here, soon, through_door
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[dict[str, Program]]:
+def nodes(tmp_path: Path) -> Iterator[dict[str, NodeHere]]:
     """``desk``, which has founded the mesh, and ``laptop``."""
     with ExitStack() as stack:
-        for home in ("desk", "laptop"):
-            (tmp_path / home).mkdir()
-        desk = stack.enter_context(start_node(tmp_path / "desk", "--name", "desk"))
+        desk = stack.enter_context(node_here(tmp_path / "desk", "--name", "desk"))
         join = desk.event("banner")["join"]
-        laptop = stack.enter_context(start_node(tmp_path / "laptop", "--name", "laptop", "--join", join))
+        laptop = stack.enter_context(node_here(tmp_path / "laptop", "--name", "laptop", "--join", join))
         for node in (desk, laptop):
             node.event("node_joined")
         yield {"desk": desk, "laptop": laptop}
@@ -34,7 +30,11 @@ def zmesh(home: Path, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     return run_here("zmesh", *arguments, home=home)
 
 
-def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, Program], tmp_path: Path) -> None:
+def authorities(home: Path) -> str:
+    return through_door("authority", "list", home=home).stdout.decode()
+
+
+def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, NodeHere], tmp_path: Path) -> None:
     desk = tmp_path / "desk"
     assert zmesh(desk, "revoked").stdout == b"nobody\n"
     done = zmesh(desk, "revoke", "laptop")
@@ -50,33 +50,38 @@ def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, Program], t
     assert again.returncode == 2
     assert b"laptop is revoked already" in again.stderr
     nodes["desk"].event("incident", kind="revoked", source="laptop")
-    assert b"laptop was taken out of the mesh" in run("zmesh", "doctor", home=desk).stdout
+    assert b"laptop was taken out of the mesh" in through_door("doctor", home=desk).stdout
     assert b"laptop may come back" in zmesh(desk, "reinstate", "laptop").stdout
     assert zmesh(desk, "revoked").stdout == b"nobody\n"
     nodes["desk"].event("incident", kind="reinstated", source="laptop")
     nodes["laptop"].event("incident", kind="reinstated", source="laptop")
     for home in (desk, tmp_path / "laptop"):
-        assert b"taken out of the mesh" not in run("zmesh", "doctor", home=home).stdout
+        assert b"taken out of the mesh" not in through_door("doctor", home=home).stdout
     zmesh(desk, "revoke", "laptop")
     nodes["desk"].event("incident", kind="revoked", source="laptop", count=2)
-    assert b"laptop was taken out of the mesh" in run("zmesh", "doctor", home=desk).stdout
+    assert b"laptop was taken out of the mesh" in through_door("doctor", home=desk).stdout
 
-    nodes["desk"].signal(signal.SIGTERM)
-    assert nodes["desk"].wait() == (0, "")
+
+@pytest.mark.slow
+def test_a_revoked_machine_counts_as_nobody(nodes: dict[str, NodeHere], tmp_path: Path) -> None:
+    desk = tmp_path / "desk"
+    assert zmesh(desk, "revoke", "laptop").returncode == 0
+    nodes["desk"].event("incident", kind="revoked", source="laptop")
+    assert nodes["desk"].stop() == (0, "")
     alone = zmesh(desk, "members", "--timeout", "3", "--bootstrap", nodes["laptop"].event("banner")["addresses"][0])
     assert (alone.returncode, b"start 'zmesh-node'" in alone.stderr) == (4, True), "only a revoked machine answers"
 
 
-def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[str, Program], tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[str, NodeHere], tmp_path: Path) -> None:
     desk, laptop = tmp_path / "desk", tmp_path / "laptop"
     assert zmesh(desk, "revoke", "laptop").returncode == 0
     nodes["laptop"].event("incident", kind="revoked")
-    nodes["laptop"].signal(signal.SIGTERM)
-    assert nodes["laptop"].wait() == (0, "")
+    assert nodes["laptop"].stop() == (0, "")
     refused = zmesh(laptop, "members", "--bootstrap", nodes["desk"].event("banner")["addresses"][0])
     assert (refused.returncode, b"taken out by `zmesh revoke`" in refused.stderr) == (3, True)
     assert zmesh(desk, "reinstate", "laptop").returncode == 0
-    with start_node(laptop) as again:
+    with node_here(laptop) as again:
         assert again.event("node_joined")["node"]["node_id"] == "desk"
 
 
@@ -93,60 +98,55 @@ def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[st
     ],
 )
 def test_what_cannot_be_done_is_told(
-    nodes: dict[str, Program], tmp_path: Path, home: str, arguments: str, code: int, told: bytes
+    nodes: dict[str, NodeHere], tmp_path: Path, home: str, arguments: str, code: int, told: bytes
 ) -> None:
     done = zmesh(tmp_path / home, *arguments.split())
     assert (done.returncode, done.stdout) == (code, b"")
     assert told in done.stderr
 
 
-def test_the_authority_is_shared_listed_and_restored(nodes: dict[str, Program], tmp_path: Path) -> None:
+def test_the_authority_is_shared_listed_and_restored(nodes: dict[str, NodeHere], tmp_path: Path) -> None:
     desk, laptop = tmp_path / "desk", tmp_path / "laptop"
     assert b"laptop holds the authority too" in zmesh(desk, "authority", "give", "laptop").stdout
-    deadline = time.monotonic() + PATIENCE_S  # the share is on its way
-    while not re.search(r"laptop +has a share", listed := zmesh(laptop, "authority", "list").stdout.decode()):
-        assert time.monotonic() < deadline, listed
+    soon(lambda: re.search(r"laptop +has a share", authorities(laptop)), "the share does not arrive")
+    listed = zmesh(laptop, "authority", "list").stdout.decode()
     assert re.search(r"desk +has the founding key", listed)
     assert "not there" not in listed
     assert zmesh(laptop, "invite").stdout.startswith(b"zmesh1.")
     assert b"has no share in the authority any more" in zmesh(desk, "authority", "take", "laptop").stdout
 
     code = zmesh(desk, "authority", "recovery").stdout.decode().splitlines()[0]
-    nodes["desk"].type("quit")
+    nodes["desk"].stop()
     assert b"has the founding key now" in zmesh(laptop, "authority", "restore", code).stdout
     assert zmesh(laptop, "revoke", "desk").returncode == 0
 
 
+@pytest.mark.slow
 def test_who_has_the_founding_key_is_not_said_to_have_lost_the_authority(
-    nodes: dict[str, Program], tmp_path: Path
+    nodes: dict[str, NodeHere], tmp_path: Path
 ) -> None:
     desk, laptop = tmp_path / "desk", tmp_path / "laptop"
     assert zmesh(desk, "authority", "give", "laptop").returncode == 0
     code = zmesh(desk, "authority", "recovery").stdout.decode().splitlines()[0]
     assert zmesh(laptop, "authority", "restore", code).returncode == 0
-    deadline = time.monotonic() + PATIENCE_S
-    while not re.search(rb"laptop +has the founding key", zmesh(desk, "authority", "list").stdout):
-        assert time.monotonic() < deadline
+    soon(lambda: re.search(r"laptop +has the founding key", authorities(desk)), "desk does not hear of it")
     assert b"which cannot be taken back" in zmesh(desk, "authority", "take", "laptop").stdout
 
 
+@pytest.mark.slow
 def test_after_the_founding_machine_was_stolen_the_others_move_to_a_new_mesh(
-    nodes: dict[str, Program], tmp_path: Path
+    nodes: dict[str, NodeHere], tmp_path: Path
 ) -> None:
     """The thief's node goes on in the old mesh all the while, and has no part in the new one."""
     laptop, vault = tmp_path / "laptop", tmp_path / "vault"
-    vault.mkdir()
-    with start_node(vault, "--name", "vault", "--join", nodes["desk"].type("invite")["join"]) as old:
+    with node_here(vault, "--name", "vault", "--join", nodes["desk"].type("invite")["join"]) as old:
         old.event("banner")
-        old.type("quit")
-    nodes["laptop"].type("quit")
+    nodes["laptop"].stop()
 
     assert zmesh(laptop, "init", "--mesh", "home2").returncode == 0
-    with start_node(laptop, "--mesh", "home2", "--name", "laptop") as founder:
-        founder.event("banner")
+    with node_here(laptop, "--mesh", "home2", "--name", "laptop") as founder:
         join = zmesh(laptop, "invite", "--mesh", "home2").stdout.decode().splitlines()[0]
-        with start_node(vault, "--mesh", "home2", "--name", "vault", "--join", join) as moved:
-            moved.event("banner")
+        with node_here(vault, "--mesh", "home2", "--name", "vault", "--join", join):
             founder.event("node_joined")
             listed = zmesh(vault, "members", "--json").stdout.splitlines()  # it takes the mesh joined last
             assert {json.loads(line)["node_id"] for line in listed} == {"laptop", "vault"}

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
+import os
 import re
 import shlex
 import signal
@@ -18,18 +18,23 @@ from pathlib import Path
 import pytest
 
 from tests.tools.programs import (
+    DEFAULT_TIMES,
     NEWER_PYTHON,
     PATIENCE_S,
     ROOT,
     UNBUFFERED,
+    NodeHere,
     Program,
+    Running,
     command,
     environment,
+    node_here,
     node_port,
-    run,
     run_here,
+    slow,
     start_node,
     statuses,
+    through_door,
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.control.planes import ENROL_TIMEOUT_S
@@ -139,10 +144,10 @@ def test_an_id_that_is_too_large_is_quoted_whole_or_visibly_cut(digits: int, sho
 
 
 def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
-    with Program(command("zmesh-node", "--name", "desk"), home=tmp_path) as node:
+    with NodeHere(["--name", "desk"], home=tmp_path) as node:
         node.line("echo")
         at_once = ("--at-once", str(5 * MOST_SHOWN))  # a crowd, however slow the machine is
-        assert run("zmesh", "bench", "echo", "--seconds", "0.5", *at_once, home=tmp_path).returncode == 0
+        assert through_door("bench", "echo", "--seconds", "0.1", *at_once, home=tmp_path).returncode == 0
         node.line("more messages")
         assert len([event for event in node.events if "request from" in event["text"]]) <= 4 * MOST_SHOWN
 
@@ -164,20 +169,26 @@ _numbers = itertools.count()
 
 
 @pytest.fixture
-def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
+def forgetting_imports() -> Iterator[None]:
+    """Undoes what ``--agent`` does to this process."""
+    before = list(sys.path)
+    yield
+    sys.path[:] = before
+    for module in [name for name in sys.modules if name.startswith("users_agents")]:
+        del sys.modules[module]
+
+
+@pytest.fixture
+def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forgetting_imports: None) -> Load:
     """Loads ``OBJECT`` from a module of this text, written into the current directory."""
     monkeypatch.chdir(tmp_path)
-    before_path, before_modules = list(sys.path), set(sys.modules)
 
     def load_from(text: str, name: str) -> Offer:
         module = f"users_agents_{next(_numbers)}"
         (tmp_path / f"{module}.py").write_text(text, encoding="utf-8")
         return load_offer(f"{module}:{name}")
 
-    yield load_from
-    sys.path[:] = before_path
-    for module in set(sys.modules) - before_modules:
-        del sys.modules[module]
+    return load_from
 
 
 MESSAGE = AgentMessage(from_agent=1, to_agent=2, payload=b"hi")
@@ -287,52 +298,32 @@ def test_echo_shows_and_answers() -> None:
 # -- the program: founding, enrolling, talking, refusing, ending -------------------------------------------------------
 
 
-@contextlib.contextmanager
-def founder(home: Path) -> Iterator[Program]:
-    """The node ``alpha``, which founds the mesh."""
-    home.mkdir()
-    with start_node(home, "--name", "alpha") as node:
-        node.event("banner")
-        yield node
+def know_each_other(first: Running, second: Running) -> None:
+    for here, there in ((first, second), (second, first)):
+        wanted = agent_id(there)
+        here.expect(lambda e, wanted=wanted: e["event"] == "agent_added" and e["agent"]["agent_id"] == wanted)
 
 
-@contextlib.contextmanager
-def invited(home: Path, alpha: Program) -> Iterator[Program]:
-    """The node ``beta`` of another home, which was invited; both know each other's agents."""
-    home.mkdir()
-    with start_node(home, "--name", "beta", "--join", alpha.event("banner")["join"]) as node:
-        for here, there in ((alpha, node), (node, alpha)):
-            agent_id = there.event("banner")["agents"][0]["agent_id"]
-            here.expect(lambda e, wanted=agent_id: e["event"] == "agent_added" and e["agent"]["agent_id"] == wanted)
+@pytest.fixture
+def alpha(tmp_path: Path) -> Iterator[NodeHere]:
+    """The node that founds the mesh."""
+    with node_here(tmp_path / "alpha", "--name", "alpha") as node:
         yield node
 
 
 @pytest.fixture
-def alpha(tmp_path: Path) -> Iterator[Program]:
-    with founder(tmp_path / "alpha") as node:
+def beta(tmp_path: Path, alpha: NodeHere) -> Iterator[NodeHere]:
+    """A node of another home, which was invited."""
+    with node_here(tmp_path / "beta", "--name", "beta", "--join", alpha.event("banner")["join"]) as node:
+        know_each_other(alpha, node)
         yield node
 
 
-@pytest.fixture
-def beta(tmp_path: Path, alpha: Program) -> Iterator[Program]:
-    with invited(tmp_path / "beta", alpha) as node:
-        yield node
-
-
-@pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Program, Program]]:
-    """``alpha`` and ``beta`` for all tests that leave them as they were."""
-    homes = tmp_path_factory.mktemp("pair")
-    with founder(homes / "alpha") as first, invited(homes / "beta", first) as second:
-        yield first, second
-
-
-def agent_id(node: Program) -> int:
+def agent_id(node: Running) -> int:
     return int(node.event("banner")["agents"][0]["agent_id"])
 
 
-def test_without_arguments_it_founds_a_mesh_and_says_how_to_join_it(pair: tuple[Program, Program]) -> None:
-    alpha, _ = pair
+def test_without_arguments_it_founds_a_mesh_and_says_how_to_join_it(alpha: NodeHere) -> None:
     banner = alpha.event("banner")
     assert banner["node_id"] == "alpha"
     assert banner["mesh"] == "default"
@@ -343,31 +334,35 @@ def test_without_arguments_it_founds_a_mesh_and_says_how_to_join_it(pair: tuple[
     assert set(banner["discovery"]) >= {"mdns", "bootstrap"}
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_makes_it_leave(alpha: Program, beta: Program, signum: signal.Signals) -> None:
-    beta.signal(signum)
-    assert beta.wait() == (0, "")
+@pytest.mark.parametrize("signum", [signal.SIGTERM, *slow(signal.SIGINT, signal.SIGHUP)])
+def test_a_signal_makes_it_leave(alpha: NodeHere, tmp_path: Path, signum: signal.Signals) -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup, the program would inherit that it is ignored
+    try:
+        beta = start_node(tmp_path / "beta", "--name", "beta", "--join", alpha.event("banner")["join"])
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    with beta:
+        know_each_other(alpha, beta)
+        beta.signal(signum)
+        assert beta.wait() == (0, "")
     assert beta.events[-1]["event"] == "left"
     assert alpha.event("node_left")["node"]["node_id"] == "beta"
 
 
-def test_point_to_point(pair: tuple[Program, Program]) -> None:
-    alpha, beta = pair
+def test_point_to_point(alpha: NodeHere, beta: NodeHere) -> None:
     assert beta.type(f"send {agent_id(alpha)} hello there")["command"] == "send"
     message = alpha.event("message", payload="hello there")
     assert (message["from_agent"], message["from_node"]) == (agent_id(beta), "beta")
     assert (message["to_agent"], message["group"]) == (agent_id(alpha), None)
 
 
-def test_request_by_id_and_by_capability(pair: tuple[Program, Program]) -> None:
-    alpha, beta = pair
+def test_request_by_id_and_by_capability(alpha: NodeHere, beta: NodeHere) -> None:
     answer = beta.type(f"request {agent_id(alpha)} grüße")
     assert (answer["payload"], answer["from_node"]) == ("grüße", "alpha")
     assert beta.type("request echo hi")["payload"] == "hi"
 
 
-def test_group_and_broadcast(pair: tuple[Program, Program]) -> None:
-    alpha, beta = pair
+def test_group_and_broadcast(alpha: NodeHere, beta: NodeHere) -> None:
     assert alpha.type("join lab")["group"] == "lab"
     assert beta.type("say #lab to the group")["group"] == "lab"
     assert alpha.event("message", payload="to the group")["group"] == "lab"
@@ -381,13 +376,12 @@ def test_group_and_broadcast(pair: tuple[Program, Program]) -> None:
     assert not [e for e in alpha.events if e["event"] == "message" and e["payload"] == "not heard"]
 
 
-def test_members_and_agents(pair: tuple[Program, Program]) -> None:
-    alpha, beta = pair
+def test_members_and_agents(alpha: NodeHere, beta: NodeHere) -> None:
     assert statuses(lambda: alpha.type("members")["nodes"]) == {"alpha": "active", "beta": "active"}
     assert {agent["agent_id"] for agent in beta.type("agents")["agents"]} == {agent_id(alpha), agent_id(beta)}
 
 
-def test_maintenance(alpha: Program) -> None:
+def test_maintenance(alpha: NodeHere) -> None:
     drained = alpha.type("drain")
     assert (drained["drained"], drained["handlers"], drained["queued"]) == (True, 0, 0)
     assert [node["status"] for node in alpha.type("members")["nodes"]] == ["maintenance"]
@@ -399,9 +393,9 @@ def test_maintenance(alpha: Program) -> None:
     assert alpha.type("maintenance on")["on"] is True
 
 
-def test_the_maintenance_of_another_node_is_a_line(alpha: Program, tmp_path: Path) -> None:
+def test_the_maintenance_of_another_node_is_a_line(alpha: NodeHere, tmp_path: Path) -> None:
     arguments = ("--name", "text", "--listen", f"tcp://127.0.0.1:{node_port()}")
-    with Program(command("zmesh-node", *arguments), home=tmp_path / "alpha") as reader:
+    with NodeHere(arguments, home=tmp_path / "alpha") as reader:
         reader.line("node alpha joined")
         alpha.type("maintenance on")
         reader.line("? node alpha is in maintenance")
@@ -410,13 +404,13 @@ def test_the_maintenance_of_another_node_is_a_line(alpha: Program, tmp_path: Pat
         assert [event for event in reader.events if event.get("text") == ""] == []
 
 
-def test_a_client_that_comes_and_goes_is_for_programs_and_debuggers_alone(alpha: Program, tmp_path: Path) -> None:
+@pytest.mark.slow
+def test_a_client_that_comes_and_goes_is_for_programs_and_debuggers_alone(alpha: NodeHere, tmp_path: Path) -> None:
     home = tmp_path / "alpha"
-
-    def text_node(*arguments: str) -> Program:
-        return Program(command("zmesh-node", "--listen", f"tcp://127.0.0.1:{node_port()}", *arguments), home=home)
-
-    with text_node("--name", "plain") as plain, text_node("--name", "debug", "--log-level", "debug") as debug:
+    with (
+        NodeHere(["--name", "plain"], home=home) as plain,
+        Program(command("zmesh-node", "--name", "debug", "--log-level", "debug"), home=home) as debug,
+    ):
         for reader in (plain, debug):
             reader.line("node alpha joined")
         assert run_here("zmesh", "send", str(agent_id(alpha)), "hi", home=home).returncode == 0
@@ -430,39 +424,45 @@ def test_a_client_that_comes_and_goes_is_for_programs_and_debuggers_alone(alpha:
             assert [line for line in lines if "client" in line or client["node_id"] in line] == []
 
 
-def test_a_failed_command_ends_nothing(pair: tuple[Program, Program]) -> None:
-    alpha, _ = pair
+def test_a_failed_command_ends_nothing(alpha: NodeHere) -> None:
     assert alpha.type("send 4 hello")["error"] == "UnknownAgent"
     assert "did you mean 'members'" in alpha.type("membres")["text"]
     assert alpha.type("help")["command"] == "help"
 
 
-def test_a_killed_node_is_noticed(alpha: Program, beta: Program) -> None:
-    beta.signal(signal.SIGKILL)
-    assert alpha.event("node_died")["node"]["node_id"] == "beta"
+@pytest.mark.slow
+def test_a_killed_node_is_noticed(tmp_path: Path) -> None:
+    with (
+        node_here(tmp_path, "--name", "alpha", more=DEFAULT_TIMES) as alpha,
+        start_node(tmp_path, "--name", "beta", more=DEFAULT_TIMES) as beta,
+    ):
+        know_each_other(alpha, beta)
+        beta.signal(signal.SIGKILL)
+        assert alpha.event("node_died")["node"]["node_id"] == "beta"
 
 
-def test_an_enrolled_machine_needs_no_join_string_again(alpha: Program, beta: Program, tmp_path: Path) -> None:
+def test_an_enrolled_machine_needs_no_join_string_again(alpha: NodeHere, beta: NodeHere, tmp_path: Path) -> None:
     assert beta.type("quit")["command"] == "quit"
     assert beta.wait() == (0, "")
-    with start_node(tmp_path / "beta", "--bootstrap", alpha.event("banner")["addresses"][0]) as again:
+    with node_here(tmp_path / "beta", "--bootstrap", alpha.event("banner")["addresses"][0]) as again:
         assert again.event("node_joined")["node"]["node_id"] == "alpha"
         assert again.event("banner")["join"] is None
 
 
-def test_a_join_string_is_good_once(alpha: Program, beta: Program, tmp_path: Path) -> None:
+def test_a_join_string_is_good_once(alpha: NodeHere, beta: NodeHere, tmp_path: Path) -> None:
     home = tmp_path / "gamma"
     home.mkdir()
-    used = run("zmesh-node", "--name", "gamma", "--join", alpha.event("banner")["join"], home=home)
+    used = run_here("zmesh-node", "--name", "gamma", "--join", alpha.event("banner")["join"], home=home)
     assert used.returncode == 3
     assert used.stdout.startswith(b"asking to be let into the mesh 'default'")
     assert used.stderr.count(b"\n") == 1
     assert b"used already by another machine: make a new one with `zmesh invite`" in used.stderr
     again = alpha.type("invite")["join"]
-    with start_node(home, "--name", "gamma", "--join", again) as gamma:
+    with node_here(home, "--name", "gamma", "--join", again) as gamma:
         assert gamma.event("banner")["node_id"] == "gamma"
 
 
+@pytest.mark.usefixtures("forgetting_imports")
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [
@@ -486,7 +486,7 @@ def test_a_wrong_start_is_one_sentence(arguments: list[str], code: int, tmp_path
 def test_a_port_in_use_is_one_sentence(tmp_path: Path) -> None:
     port = node_port()
     with socket.create_server(("127.0.0.1", port)):
-        ended = run("zmesh-node", "--listen", f"tcp://127.0.0.1:{port}", home=tmp_path)
+        ended = run_here("zmesh-node", "--listen", f"tcp://127.0.0.1:{port}", home=tmp_path)
     assert ended.returncode == 2
     assert str(port).encode() in ended.stderr
     assert ended.stderr.count(b"\n") == 1
@@ -538,7 +538,7 @@ def write_agents(home: Path) -> None:
     (home / "users_agents.py").write_text(USERS_AGENTS, encoding="utf-8")
 
 
-def test_a_users_agent_is_started_answers_and_is_stopped(alpha: Program, tmp_path: Path) -> None:
+def test_a_users_agent_is_started_answers_and_is_stopped(alpha: NodeHere, tmp_path: Path) -> None:
     write_agents(tmp_path / "beta")
     join = alpha.event("banner")["join"]
     with start_node(tmp_path / "beta", "--name", "beta", "--join", join, "--agent", "users_agents:Worker") as beta:
@@ -553,6 +553,7 @@ def test_a_users_agent_is_started_answers_and_is_stopped(alpha: Program, tmp_pat
         assert [e["event"] for e in beta.events[-2:]] == ["stopped", "left"]
 
 
+@pytest.mark.slow
 def test_start_and_stop_may_be_plain_functions(tmp_path: Path) -> None:
     write_agents(tmp_path)
     with start_node(tmp_path, "--agent", "users_agents:Plain") as node:
@@ -563,20 +564,22 @@ def test_start_and_stop_may_be_plain_functions(tmp_path: Path) -> None:
         assert node.event("stopped")
 
 
+@pytest.mark.usefixtures("forgetting_imports")
 def test_two_agents_of_one_id_are_one_sentence(tmp_path: Path) -> None:
     write_agents(tmp_path)
     listen = f"tcp://127.0.0.1:{node_port()}"
     twice = ("--agent", "users_agents:Plain", "--agent", "users_agents:Plain")
-    ended = run("zmesh-node", *twice, "--listen", listen, home=tmp_path)
+    ended = run_here("zmesh-node", *twice, "--listen", listen, home=tmp_path)
     assert ended.returncode == 2
     told = b"zmesh-node: --agent users_agents:Plain: agent 12 is registered on this node already\n"
     assert ended.stderr == told
 
 
+@pytest.mark.usefixtures("forgetting_imports")
 def test_an_agent_that_cannot_start_is_one_sentence(tmp_path: Path) -> None:
     write_agents(tmp_path)
     listen = f"tcp://127.0.0.1:{node_port()}"
-    ended = run("zmesh-node", "--agent", "users_agents:Broken", "--listen", listen, home=tmp_path)
+    ended = run_here("zmesh-node", "--agent", "users_agents:Broken", "--listen", listen, home=tmp_path)
     assert ended.returncode == 2
     assert ended.stderr == b"zmesh-node: --agent users_agents:Broken: start() raised RuntimeError: no database\n"
 
@@ -591,15 +594,15 @@ def test_a_second_interrupt_does_not_wait_for_an_agent_that_will_not_stop(tmp_pa
         assert node.wait()[0] == 130
 
 
-def test_a_name_that_another_machine_has_is_one_sentence_and_the_machine_is_in(alpha: Program, tmp_path: Path) -> None:
+def test_a_name_that_another_machine_has_is_one_sentence_and_the_machine_is_in(alpha: NodeHere, tmp_path: Path) -> None:
     home = tmp_path / "gamma"
     home.mkdir()
     join = alpha.event("banner")["join"]
-    ended = run("zmesh-node", "--name", "alpha", "--join", join, "--listen", f"127.0.0.1:{node_port()}", home=home)
+    ended = run_here("zmesh-node", "--name", "alpha", "--join", join, "--listen", f"127.0.0.1:{node_port()}", home=home)
     assert ended.returncode == 2
     assert b"let in as 'alpha-2': start it again with --name alpha-2, or without --name" in ended.stderr
     assert ended.stderr.count(b"\n") == 1
-    with start_node(home) as gamma:
+    with node_here(home) as gamma:
         assert gamma.event("banner")["node_id"] == "alpha-2"
 
 
@@ -612,6 +615,7 @@ def join_string_of_nobody(tmp_path: Path) -> tuple[str, str]:
     return run_here("zmesh", "invite", "--address", nobody, home=authority).stdout.decode().strip(), nobody
 
 
+@pytest.mark.slow
 def test_who_asks_to_be_let_in_says_where_at_once_and_ends_at_an_interrupt(tmp_path: Path) -> None:
     join, nobody = join_string_of_nobody(tmp_path)
     with start_node(tmp_path, "--join", join) as node:
@@ -624,15 +628,16 @@ def test_who_asks_to_be_let_in_says_where_at_once_and_ends_at_an_interrupt(tmp_p
     assert not (tmp_path / "default").exists()
 
 
-def test_who_was_let_in_says_nothing_of_asking_again(alpha: Program, beta: Program, tmp_path: Path) -> None:
+def test_who_was_let_in_says_nothing_of_asking_again(alpha: NodeHere, beta: NodeHere, tmp_path: Path) -> None:
     assert beta.event("enrolling")["addresses"] == alpha.event("banner")["addresses"]
     beta.type("quit")
     beta.wait()
-    with start_node(tmp_path / "beta", "--join", alpha.event("banner")["join"]) as again:
+    with node_here(tmp_path / "beta", "--join", alpha.event("banner")["join"]) as again:
         again.event("banner")
         assert "enrolling" not in [event["event"] for event in again.events]
 
 
+@pytest.mark.slow
 def test_a_second_interrupt_ends_a_node_whose_loop_is_hogged(tmp_path: Path) -> None:
     write_agents(tmp_path)
     with start_node(tmp_path, "--agent", "users_agents:Hog") as node:
@@ -642,6 +647,7 @@ def test_a_second_interrupt_ends_a_node_whose_loop_is_hogged(tmp_path: Path) -> 
             assert node.interrupt_until_it_ends() == 130
 
 
+@pytest.mark.slow
 def test_a_node_whose_output_nobody_reads_leaves(tmp_path: Path) -> None:
     arguments = command("zmesh-node", "--listen", f"tcp://127.0.0.1:{node_port()}")
     with subprocess.Popen(
@@ -670,27 +676,43 @@ def test_every_setting_may_come_from_a_file(tmp_path: Path) -> None:
         f'name = "filed"\nmesh = "lab"\nlisten = "tcp://127.0.0.1:{port}"\njson = true\n', encoding="utf-8"
     )
     unset = {"ZMESH_LISTEN": ""}  # it would win
-    with Program(command("zmesh-node", "--config", "node.toml"), home=tmp_path, more=unset) as node:
+    with NodeHere(["--config", "node.toml"], home=tmp_path, more=unset) as node:
         banner = node.event("banner")
         assert (banner["node_id"], banner["mesh"]) == ("filed", "lab")
         assert banner["addresses"] == [f"tcp://127.0.0.1:{port}"]
 
 
-def test_the_second_node_of_a_machine_finds_the_first_by_itself(alpha: Program, tmp_path: Path) -> None:
-    with start_node(tmp_path / "alpha") as second:
+def test_a_machine_joins_by_the_code_that_it_shows(tmp_path: Path) -> None:
+    with start_node(tmp_path / "lamp", "--name", "lamp") as lamp:
+        (address,) = lamp.event("banner")["addresses"]
+        with start_node(tmp_path / "desk", "--name", "desk", "--bootstrap", address) as desk:
+            code = desk.event("join_code", node_id="lamp")["code"]
+            lamp.event("join_request", name="desk")
+            assert lamp.type(code).items() >= {"command": "admit", "name": "desk"}.items()
+            assert desk.event("node_joined")["node"]["node_id"] == "lamp"
+            assert lamp.event("node_joined")["node"]["node_id"] == "desk"
+
+
+def test_the_second_node_of_a_machine_finds_the_first_by_itself(alpha: NodeHere, tmp_path: Path) -> None:
+    with node_here(tmp_path / "alpha") as second:
         assert second.event("node_joined")["node"]["node_id"] == "alpha"
         assert alpha.event("node_joined")["node"]["node_id"] == second.event("banner")["node_id"]
 
 
-without_newer = pytest.mark.skipif(NEWER_PYTHON is None, reason="`make test` installs it")
+without_newer = [pytest.mark.system, pytest.mark.skipif(NEWER_PYTHON is None, reason="`make test-all` installs it")]
 
 
 @pytest.mark.parametrize(
     "python", [sys.executable, pytest.param(str(NEWER_PYTHON), marks=without_newer)], ids=["own", "newer"]
 )
-def test_the_demo_shows_the_main_job(python: str) -> None:
+def test_the_demo_shows_the_main_job(python: str, tmp_path: Path) -> None:
     ended = subprocess.run(
-        [python, str(ROOT / "examples" / "demo.py")], capture_output=True, text=True, check=False, timeout=PATIENCE_S
+        [python, str(ROOT / "examples" / "demo.py")],
+        env=os.environ | {"TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=PATIENCE_S,
     )
     assert (ended.returncode, ended.stderr) == (0, "")
     assert "noticed after" in ended.stdout
@@ -717,11 +739,11 @@ def start_moved(home: Path, offset_s: int, *arguments: str) -> Program:
     return Program([sys.executable, "-c", MOVED, str(offset_s), "--json", *listen, *arguments], home=home)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset_s", [-24 * HOUR_S, 24 * HOUR_S], ids=["behind", "ahead"])
 def test_a_clock_that_is_off_by_a_day_does_no_harm(tmp_path: Path, offset_s: int) -> None:
     home = tmp_path / "first"
-    home.mkdir()
-    with start_node(home, "--name", "first") as first:
+    with node_here(home, "--name", "first") as first:
         join = first.event("banner")["join"]
         with start_moved(tmp_path / "second", offset_s, "--name", "second", "--join", join) as second:
             for node, other in ((first, second), (second, first)):
@@ -732,10 +754,10 @@ def test_a_clock_that_is_off_by_a_day_does_no_harm(tmp_path: Path, offset_s: int
             assert set(incidents) <= {"wrong_clock"}
 
 
+@pytest.mark.slow
 def test_a_clock_that_is_two_days_behind_is_named(tmp_path: Path) -> None:
     home = tmp_path / "first"
-    home.mkdir()
-    with start_node(home, "--name", "first") as first:
+    with node_here(home, "--name", "first") as first:
         join = first.event("banner")["join"]
         with start_moved(tmp_path / "second", -48 * HOUR_S, "--name", "second", "--join", join) as second:
             code, errors = second.wait()
@@ -744,7 +766,7 @@ def test_a_clock_that_is_two_days_behind_is_named(tmp_path: Path) -> None:
     assert errors.count("\n") == 1
 
 
-@pytest.mark.parametrize(("journal", "is_told"), [("0:0", True), ("$(stat -Lc %d:%i /dev/fd/3)", False)])
+@pytest.mark.parametrize(("journal", "is_told"), [*slow(("0:0", True)), ("$(stat -Lc %d:%i /dev/fd/3)", False)])
 def test_only_the_log_of_a_service_has_no_join_string(tmp_path: Path, journal: str, is_told: bool) -> None:
     """Scripts read it from a pipe. systemd says in ``JOURNAL_STREAM`` which output goes to its log."""
     script = f"exec 3>&1; JOURNAL_STREAM={journal} exec {shlex.join(command('zmesh-node'))}"

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
+from pathlib import Path
 
 import msgspec
 import pytest
 
+from tests.tools.programs import run_here
 from zmesh import (
     AddressInUse,
     AgentMessage,
@@ -323,14 +323,10 @@ def test_a_bug_passes_with_its_traceback() -> None:
         run_program("zmesh", lambda: 1 // 0)
 
 
-@pytest.mark.parametrize("module", ["zmesh.tools.node", "zmesh.tools.cli"])
-def test_help_and_version_are_code_0_and_wrong_usage_code_2(module: str) -> None:
-    def run(argument: str) -> subprocess.CompletedProcess[str]:
-        code = f"import sys; from {module} import main; sys.exit(main([{argument!r}]))"
-        return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
-
-    helped, version, wrong = run("--help"), run("--version"), run("--wrong")
-    assert (version.returncode, version.stdout) == (0, f"zmesh-agents {__version__}\n")
-    assert (helped.returncode, helped.stderr) == (0, "")
-    assert "exit codes: 0 " in helped.stdout
-    assert (wrong.returncode, wrong.stdout, wrong.stderr.count("\n")) == (2, "", 1)
+@pytest.mark.parametrize("program", ["zmesh-node", "zmesh"])
+def test_help_and_version_are_code_0_and_wrong_usage_code_2(program: str, tmp_path: Path) -> None:
+    helped, version, wrong = (run_here(program, flag, home=tmp_path) for flag in ("--help", "--version", "--wrong"))
+    assert (version.returncode, version.stdout.decode()) == (0, f"zmesh-agents {__version__}\n")
+    assert (helped.returncode, helped.stderr) == (0, b"")
+    assert b"exit codes: 0 " in helped.stdout
+    assert (wrong.returncode, wrong.stdout, wrong.stderr.count(b"\n")) == (2, b"", 1)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.tools.programs import PATIENCE_S, command, environment, run, run_here, start_node
+from tests.tools.programs import (
+    node_here,
+    run_here,
+    through_door,
+)
 from zmesh.tools.console import ExitCode
 
 POLICY = """\
@@ -88,15 +91,13 @@ may.publish-to = ["lobby"]
 """
 
 
-@pytest.fixture(scope="module")
-def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path]]:
+@pytest.fixture
+def house(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     """Two machines: the hub, with an agent that answers ``echo``, and a guest."""
-    hub, guest = tmp_path_factory.mktemp("hub"), tmp_path_factory.mktemp("guest")
-    with start_node(hub, "--name", "hub") as first:
-        first.event("banner")
-        invited = run("zmesh", "invite", "--role", "guest", home=hub)
-        with start_node(guest, "--name", "phone", "--join", invited.stdout.decode().strip()) as second:
-            second.event("banner")
+    hub, guest = tmp_path / "hub", tmp_path / "guest"
+    with node_here(hub, "--name", "hub") as first:
+        invited = through_door("invite", "--role", "guest", home=hub)
+        with node_here(guest, "--name", "phone", "--join", invited.stdout.decode().strip()):
             first.expect(lambda event: event["event"] == "agent_added" and event["node"]["node_id"] == "phone")
             yield hub, guest
 
@@ -106,15 +107,14 @@ def apply(home: Path, text: str, verb: str = "apply") -> dict[str, Any]:
     desk = home / "desk"
     desk.mkdir(exist_ok=True)
     (desk / "house.toml").write_text(text)
-    typed = command("zmesh", "policy", verb, "--json", "house.toml")
-    done = subprocess.run(typed, env=environment(home), cwd=desk, capture_output=True, timeout=PATIENCE_S, check=False)
+    done = through_door("policy", verb, "--json", "house.toml", home=home, cwd=desk)
     assert done.returncode == 0, done.stderr
     status: dict[str, Any] = json.loads(done.stdout)
     return status
 
 
 def lines_of(home: Path, *arguments: str) -> list[str]:
-    done = run("zmesh", *arguments, home=home)
+    done = through_door(*arguments, home=home)
     assert done.returncode == 0, done.stderr
     return done.stdout.decode().splitlines()
 
@@ -124,7 +124,7 @@ def test_a_policy_is_in_force_on_all_machines_and_can_be_asked_and_removed(house
     status = apply(hub, HOUSE)
     assert [(node["node_id"], node["enforces"]) for node in status["nodes"]] == [("hub", True), ("phone", True)]
     assert lines_of(guest, "policy", "show") == HOUSE.splitlines()
-    refused = run("zmesh", "request", "echo", "hello", home=guest)
+    refused = through_door("request", "echo", "hello", home=guest)
     assert refused.returncode == ExitCode.REFUSED
     assert 'does not let phone ask echo: it needs the line may.ask = ["echo"]' in refused.stderr.decode()
     assert lines_of(guest, "policy", "explain", "phone", "ask", "echo") == [
@@ -142,7 +142,7 @@ def test_observe_refuses_nothing_and_lists_what_would_be_refused(house: tuple[Pa
     apply(hub, HOUSE, "observe")
     on_hub = next(row for row in lines_of(guest, "agents") if " hub " in f" {row} ").split()[0]
     assert lines_of(guest, "request", on_hub, "hello") == ["hello"]
-    run("zmesh", "state", "put", "rooms.hall", "dark", home=guest)
+    through_door("state", "put", "rooms.hall", "dark", home=guest)
     assert lines_of(hub, "policy", "observe") == [
         "would be refused 1 x  phone ask echo",
         "would be refused 1 x  phone offer echo",
@@ -155,7 +155,7 @@ def test_observe_refuses_nothing_and_lists_what_would_be_refused(house: tuple[Pa
 def test_a_machine_without_authority_cannot_put_a_policy_in_force(house: tuple[Path, Path]) -> None:
     _, guest = house
     (guest / "policy.toml").write_text(HOUSE)
-    done = run("zmesh", "policy", "apply", home=guest)
+    done = through_door("policy", "apply", home=guest)
     assert done.returncode == ExitCode.USAGE
     assert "run this on the machine that founded it" in done.stderr.decode()
 
@@ -163,7 +163,7 @@ def test_a_machine_without_authority_cannot_put_a_policy_in_force(house: tuple[P
 def test_a_policy_cannot_name_a_machine_whose_name_is_free(house: tuple[Path, Path]) -> None:
     hub, _ = house
     (hub / "house.toml").write_text(HOUSE.replace('["hub"]', '["hub", "phon"]'))
-    done = run("zmesh", "policy", "apply", "house.toml", home=hub)
+    done = through_door("policy", "apply", "house.toml", home=hub)
     assert done.returncode == ExitCode.USAGE
     assert "house.toml:1: [hub] names the machine 'phon', which never joined; " in done.stderr.decode()
     assert "did you mean 'phone'?" in done.stderr.decode()

@@ -12,24 +12,22 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.tools.programs import Program, command, run, run_here, start_node
+from tests.tools.programs import NodeHere, Program, command, config_of, node_here, run_here, through_door
 from zmesh.storage.journal import Journal
 from zmesh.storage.messages import MESSAGES_FILE
 
 Run = Callable[..., tuple[int, bytes, str]]
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Program]]:
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[tuple[Path, NodeHere]]:
     """A home, and the one node of its mesh."""
-    home = tmp_path_factory.mktemp("home")
-    with start_node(home, "--name", "desk") as started:
-        started.event("banner")
-        yield home, started
+    with node_here(tmp_path / "home", "--name", "desk") as started:
+        yield tmp_path / "home", started
 
 
 @pytest.fixture
-def home(node: tuple[Path, Program]) -> Path:
+def home(node: tuple[Path, NodeHere]) -> Path:
     return node[0]
 
 
@@ -54,7 +52,7 @@ def events(ended: tuple[int, bytes, str]) -> list[dict[str, Any]]:
 
 
 def test_what_is_put_is_there_for_the_next_command_byte_for_byte(home: Path, zmesh_run: Run) -> None:
-    put = run("zmesh", "state", "put", "photo", "-", home=home, stdin=b"\xff\n\x00")
+    put = through_door("state", "put", "photo", "-", home=home, stdin=b"\xff\n\x00")
     assert (put.returncode, put.stdout) == (0, b"written, as version 1\n")
     assert zmesh_run("state", "get", "photo") == (0, b"\xff\n\x00", "")
     (value,) = events(zmesh_run("state", "get", "photo", "--json"))
@@ -84,7 +82,7 @@ def test_counters_and_whatever_else_is_there_is_shown(zmesh_run: Run) -> None:
 
 async def _write_at_once(home: Path, key: str, *values: bytes) -> None:
     """Each by somebody who has seen nothing of the others."""
-    async with zmesh.AgentNetwork(zmesh.NetworkConfig(home=home, client=True, mdns=False)) as network:
+    async with zmesh.AgentNetwork(config_of(home, client=True)) as network:
         await network.registry.wait_for_nodes(2)
         for value in values:
             await network.state.put(key, value, seen=[])
@@ -139,7 +137,7 @@ def test_strong_keys_are_others(zmesh_run: Run) -> None:
     )
 
 
-def test_the_prompt_has_the_same_commands(node: tuple[Path, Program]) -> None:
+def test_the_prompt_has_the_same_commands(node: tuple[Path, NodeHere]) -> None:
     _, desk = node
     assert desk.type("state put note 'go home'")["found"][0]["version"] == 1
     assert desk.type("state get note")["found"][0]["payload"] == "go home"
@@ -159,7 +157,7 @@ def test_the_prompt_has_the_same_commands(node: tuple[Path, Program]) -> None:
 def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -> None:
     copy = tmp_path / "copy.sqlite"
     listen = ("--name", "desk")
-    with start_node(tmp_path, *listen) as desk:
+    with node_here(tmp_path, *listen) as desk:
         assert desk.type("state counter jobs --add 3")["found"][0]["value"] == 3
         assert "the node 'desk' is running" in zmesh_run("state", "backup", str(copy), home=tmp_path)[2]
         desk.type("state put boss ann --strong")
@@ -183,13 +181,27 @@ def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -
     state.with_name("strong.sqlite").unlink()
     events(zmesh_run("state", "restore", str(strong), "--strong", "--json", home=tmp_path))
     assert "(it holds a strong store)" in zmesh_run("state", "restore", str(strong), home=tmp_path)[2]
-    with start_node(tmp_path, *listen) as desk:
+    with node_here(tmp_path, *listen) as desk:
         assert desk.type("state counter jobs --add 1")["found"][0]["value"] == 4
         assert desk.type("state get boss --strong")["found"][0]["payload"] == "ann"
         desk.type("state put boss bob --strong")
         (status,) = desk.type("raft status")["found"]
         assert status["voters"][0]["node_id"] == "desk"
         assert status["revision"] > before + 1_000_000  # no fencing token is given twice
+
+
+def test_what_a_stopped_node_has_stored_is_encrypted(tmp_path: Path) -> None:
+    def stored() -> bytes:
+        return b"".join(file.read_bytes() for file in tmp_path.glob("default/nodes/desk/state.sqlite*"))
+
+    with node_here(tmp_path, "--name", "desk") as desk:
+        desk.type("state put plan 'meet at the old mill'")
+    assert b"the old mill" in stored()
+    done = run_here("zmesh", "encrypt", "--json", home=tmp_path)
+    assert (done.returncode, json.loads(done.stdout)["event"]) == (0, "encrypted")
+    assert b"the old mill" not in stored()
+    with node_here(tmp_path, "--name", "desk") as desk:
+        assert desk.type("state get plan")["found"][0]["payload"] == "meet at the old mill"
 
 
 @pytest.mark.parametrize(

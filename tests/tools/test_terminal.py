@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tools.programs import node_on_a_terminal, run
+from tests.tools.programs import node_on_a_terminal, through_door
 from zmesh.tools.console import Console, ConsoleLogHandler, Report, logging_to
 from zmesh.tools.terminal import (
     END_OF_INPUT,
@@ -328,13 +328,14 @@ def test_the_banner_and_a_conversation(tmp_path: Path) -> None:
         assert terminal.mode() == terminal.mode_before
 
 
+@pytest.mark.slow
 def test_an_event_does_not_disturb_what_is_being_typed(tmp_path: Path) -> None:
     with node_on_a_terminal(tmp_path, "--name", "desk") as terminal:
         terminal.expect(re.escape(PROMPT))
         terminal.type("request echo half")
         terminal.expect("request echo half")
         seen = len(terminal.screen)
-        assert run("zmesh", "send", "echo", "meanwhile", home=tmp_path).returncode == 0
+        assert through_door("send", "echo", "meanwhile", home=tmp_path).returncode == 0
         # The row is erased, the event written in its place, and the row drawn again below, cursor at its end.
         terminal.expect(r"\r\x1b\[K\d\d:\d\d:\d\d  message from agent \d+ on desk: meanwhile\r?\n", since=seen)
         terminal.expect(re.escape(f"{PROMPT}request echo half"), since=seen)
@@ -342,14 +343,16 @@ def test_an_event_does_not_disturb_what_is_being_typed(tmp_path: Path) -> None:
         terminal.expect("answers: half and half")
 
 
+@pytest.mark.slow
 def test_what_others_send_cannot_draw_on_the_terminal(tmp_path: Path) -> None:
     with node_on_a_terminal(tmp_path) as terminal:
         terminal.expect(re.escape(PROMPT))
-        assert run("zmesh", "send", "echo", "a\x1b[2Jb\nc", home=tmp_path).returncode == 0
+        assert through_door("send", "echo", "a\x1b[2Jb\nc", home=tmp_path).returncode == 0
         terminal.expect(re.escape(r"a\x1b[2Jb\nc"))
         assert "\x1b[2J" not in terminal.screen
 
 
+@pytest.mark.slow
 def test_ctrl_d_leaves(tmp_path: Path) -> None:
     with node_on_a_terminal(tmp_path) as terminal:
         terminal.expect(re.escape(PROMPT))
@@ -366,6 +369,7 @@ def test_ctrl_c_leaves_and_puts_the_terminal_back(tmp_path: Path) -> None:
         assert terminal.mode() == terminal.mode_before
 
 
+@pytest.mark.slow
 def test_a_second_ctrl_c_puts_the_terminal_back_too(tmp_path: Path) -> None:
     (tmp_path / "stubborn.py").write_text(
         "import asyncio\n"
