@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Self
 
-from tests.integration.meshes import until
+from tests.integration.meshes import PATIENCE_S, until
 from zmesh.config import without_secrets
 from zmesh.discovery.addresses import Announcement, machine_id
 from zmesh.discovery.search import Discovery
@@ -20,7 +20,15 @@ _ports = count(7650, 10)
 class Member:
     """One ``Discovery`` that knows nothing but the address of a server."""
 
-    def __init__(self, node_id: str, address: str, *, mesh_id: str = MESH, registers: bool = True) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        address: str,
+        *,
+        mesh_id: str = MESH,
+        registers: bool = True,
+        least_wait_s: float = PATIENCE_S,
+    ) -> None:
         own = Announcement(
             node_id=node_id,
             mesh="lab",
@@ -52,6 +60,7 @@ class Member:
             incidents=IncidentLog(lambda incident: self.failed.append(incident.reason)),
             is_alone=self._is_alone,
             nearby=self.nearby.append,
+            least_wait_s=least_wait_s,
         )
 
     async def __aenter__(self) -> Self:

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from tests.discovery.clock import run_virtually
 from tests.namespaces import Machine, MachineFactory
-from zmesh.core.backoff import Backoff
 from zmesh.discovery import addresses
 from zmesh.discovery.addresses import (
     BootstrapDiscovery,
@@ -174,7 +174,7 @@ def test_nothing_is_yielded_while_nothing_changes(monkeypatch: pytest.MonkeyPatc
 # -- bootstrap addresses -----------------------------------------------------------------------------------------------
 
 
-Answer = list[tuple[Any, ...]] | Exception
+Answer = list[tuple[Any, ...]] | Exception | None  # None: the resolver hangs
 
 
 class Reports:
@@ -186,13 +186,26 @@ class Reports:
         self.gone: list[DiscoveredNode] = []
 
     async def next_found(self) -> DiscoveredNode:
-        return await asyncio.wait_for(self.found.get(), PATIENCE_S)
+        return await asyncio.wait_for(self.found.get(), PATIENCE_S + 2 * addresses.REFRESH_S)
 
     async def next_failed(self) -> str:
         return await asyncio.wait_for(self.failed.get(), PATIENCE_S)
 
 
-def _run(addresses: list[str], scenario: Callable[[BootstrapDiscovery, Reports], Awaitable[None]]) -> None:
+def _run(
+    addresses: list[str], scenario: Callable[[BootstrapDiscovery, Reports], Awaitable[None]], *answers: Answer
+) -> None:
+    """With the system's resolver; or on a virtual clock, with one that has these answers, of which the last stays."""
+    left = list(answers)
+
+    async def getaddrinfo(*_: object, **__: object) -> Answer:
+        answer = left.pop(0) if len(left) > 1 else left[0]
+        if answer is None:
+            await asyncio.Event().wait()
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
     async def main() -> None:
         reports = Reports()
         discovery = BootstrapDiscovery(
@@ -205,28 +218,14 @@ def _run(addresses: list[str], scenario: Callable[[BootstrapDiscovery, Reports],
             await discovery.stop()
         assert discovery.state == "stopped"
 
-    asyncio.run(main())
+    if answers:
+        run_virtually(main(), getaddrinfo)
+    else:
+        asyncio.run(main())
 
 
 def _answer(*hosts: str) -> Answer:
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, 0)) for host in hosts]
-
-
-@pytest.fixture
-def resolver(monkeypatch: pytest.MonkeyPatch) -> list[Answer]:
-    """The resolver's next answers; the last one stays."""
-    answers: list[Answer] = []
-
-    def getaddrinfo(*_: object, **__: object) -> list[tuple[Any, ...]]:
-        answer = answers.pop(0) if len(answers) > 1 else answers[0]
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(addresses, "RETRY", Backoff(0.01))
-    monkeypatch.setattr(addresses, "REFRESH_S", 0.01)
-    return answers
 
 
 def test_numeric_addresses_are_found_before_start_returns() -> None:
@@ -250,18 +249,18 @@ def test_a_name_is_resolved_by_the_system() -> None:
     _run(["tcp://localhost:7700"], scenario)
 
 
-def test_all_addresses_of_a_name_are_reported_together(resolver: list[Answer]) -> None:
-    resolver.append(_answer("10.0.0.5", "fd00::2", "10.0.0.5"))
+def test_all_addresses_of_a_name_are_reported_together() -> None:
+    answers = [_answer("10.0.0.5", "fd00::2", "10.0.0.5")]
 
     async def scenario(discovery: BootstrapDiscovery, reports: Reports) -> None:
         assert (await reports.next_found()).hosts == ("10.0.0.5", "fd00::2")
 
-    _run(["tcp://desk.example"], scenario)
+    _run(["tcp://desk.example"], scenario, *answers)
 
 
-def test_an_unresolvable_name_is_reported_once_and_tried_again(resolver: list[Answer]) -> None:
+def test_an_unresolvable_name_is_reported_once_and_tried_again() -> None:
     failure = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-    resolver.extend([failure, failure, failure, _answer("10.0.0.5")])
+    answers = [failure, failure, failure, _answer("10.0.0.5")]
 
     async def scenario(discovery: BootstrapDiscovery, reports: Reports) -> None:
         text = await reports.next_failed()
@@ -271,21 +270,21 @@ def test_an_unresolvable_name_is_reported_once_and_tried_again(resolver: list[An
         assert "cannot resolve" not in discovery.state
         assert reports.failed.empty()
 
-    _run(["tcp://desk.example"], scenario)
+    _run(["tcp://desk.example"], scenario, *answers)
 
 
-def test_an_unresolvable_name_does_not_delay_others(resolver: list[Answer]) -> None:
-    resolver.append(socket.gaierror(socket.EAI_NONAME, "Name or service not known"))
+def test_an_unresolvable_name_does_not_delay_others() -> None:
+    answers = [socket.gaierror(socket.EAI_NONAME, "Name or service not known")]
 
     async def scenario(discovery: BootstrapDiscovery, reports: Reports) -> None:
         assert (await reports.next_found()).hosts == ("10.0.0.5",)
         await reports.next_failed()
 
-    _run(["tcp://nowhere.example", "tcp://10.0.0.5"], scenario)
+    _run(["tcp://nowhere.example", "tcp://10.0.0.5"], scenario, *answers)
 
 
-def test_a_name_that_moves_is_reported_again_and_an_unchanged_one_is_not(resolver: list[Answer]) -> None:
-    resolver.extend([_answer("10.0.0.5", "10.0.0.7"), _answer("10.0.0.7", "10.0.0.5"), _answer("10.0.0.6")])
+def test_a_name_that_moves_is_reported_again_and_an_unchanged_one_is_not() -> None:
+    answers = [_answer("10.0.0.5", "10.0.0.7"), _answer("10.0.0.7", "10.0.0.5"), _answer("10.0.0.6")]
 
     async def scenario(discovery: BootstrapDiscovery, reports: Reports) -> None:
         before = await reports.next_found()
@@ -293,29 +292,25 @@ def test_a_name_that_moves_is_reported_again_and_an_unchanged_one_is_not(resolve
         assert (await reports.next_found()).hosts == ("10.0.0.6",)
         assert reports.gone == [before]
 
-    _run(["tcp://desk.example"], scenario)
+    _run(["tcp://desk.example"], scenario, *answers)
 
 
-def test_a_resolver_that_hangs_is_reported(resolver: list[Answer], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(addresses, "RESOLVE_TIMEOUT_S", 0.05)
-
-    async def hang(*_: object, **__: object) -> None:
-        await asyncio.Event().wait()
-
+def test_a_resolver_that_hangs_is_reported() -> None:
     async def scenario(discovery: BootstrapDiscovery, reports: Reports) -> None:
-        assert "no answer within" in await reports.next_failed()
+        assert "no answer within 10 s" in await reports.next_failed()
 
-    monkeypatch.setattr(asyncio.BaseEventLoop, "getaddrinfo", hang)
-    _run(["tcp://desk.example"], scenario)
+    _run(["tcp://desk.example"], scenario, None)
 
 
 def test_an_impossible_name_is_reported() -> None:
     name = "x" * 64  # a label of a name has at most 63 bytes
+    with pytest.raises(UnicodeError) as refusal:
+        name.encode("idna")  # as ``socket.getaddrinfo`` does first
 
     async def scenario(discovery: BootstrapDiscovery, reports: Reports) -> None:
         assert "not a host name" in await reports.next_failed()
 
-    _run([f"tcp://{name}.example"], scenario)
+    _run([f"tcp://{name}.example"], scenario, refusal.value)
 
 
 def test_no_address_is_a_state_of_its_own() -> None:

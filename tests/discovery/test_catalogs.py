@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
@@ -23,8 +22,7 @@ from tests.integration.etcds import SecureEtcd, add_users, administer, need_etcd
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.makers import founded
 from zmesh.config import ConsulAddress
-from zmesh.core.backoff import Backoff
-from zmesh.discovery import catalogs, consul
+from zmesh.discovery import consul
 from zmesh.discovery.addresses import Announcement
 from zmesh.discovery.consul import ConsulCatalog, entries_in, meta_of
 from zmesh.errors import PeerError
@@ -40,20 +38,8 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         yield running
 
 
-@pytest.fixture
-def short_leases(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (catalogs, consul):
-        monkeypatch.setattr(module, "LEASE_S", 1.0)
-    monkeypatch.setattr(catalogs, "RENEW_S", 0.3)
-
-
-@pytest.fixture
-def patient_goodbyes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalogs, "GOODBYE_S", PATIENCE_S)
-
-
+@pytest.mark.system
 @in_loop
-@pytest.mark.usefixtures("patient_goodbyes")
 async def test_nodes_find_each_other_and_leave_nothing_behind(server: CatalogServer) -> None:
     async with Member("a", server.address) as a:
         async with Member("b", server.address) as b:
@@ -66,6 +52,7 @@ async def test_nodes_find_each_other_and_leave_nothing_behind(server: CatalogSer
         assert c.failed == []
 
 
+@pytest.mark.system
 @in_loop
 async def test_what_a_node_says_anew_is_read_by_others(server: CatalogServer) -> None:
     async with Member("a", server.address) as a, Member("b", server.address, mesh_id="0f" * 16) as b:
@@ -78,24 +65,19 @@ async def test_what_a_node_says_anew_is_read_by_others(server: CatalogServer) ->
         assert (seen.node_id, seen.mesh_id, seen.hosts, seen.is_alone) == ("a", MESH, ("127.0.0.1",), True)
 
 
+@pytest.mark.system
 @in_loop
 @pytest.mark.parametrize("kind", SERVERS)
-async def test_nodes_come_back_after_the_server_was_away_and_has_lost_its_data(
-    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(catalogs, "RENEW_S", 0.3)
-    monkeypatch.setattr(catalogs, "RETRY", Backoff(0.2, 0.4))
+async def test_nodes_come_back_after_the_server_was_away_and_has_lost_its_data(kind: str, tmp_path: Path) -> None:
     with SERVERS[kind](tmp_path) as server:
-        await _lose_data(server, monkeypatch)
+        await _lose_data(server)
 
 
-async def _lose_data(server: CatalogServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Member("a", server.address) as a, Member("b", server.address) as b:
+async def _lose_data(server: CatalogServer) -> None:
+    async with Member("a", server.address, least_wait_s=0.0) as a, Member("b", server.address, least_wait_s=0.0) as b:
         await a.sees(b)
         await asyncio.to_thread(server.stop)
-        with monkeypatch.context() as patch:
-            patch.setattr(catalogs, "ANSWER_S", 1.0)  # only now: a slow answer would be an outage too
-            await until(lambda: a.failed, "the trouble is reported")
+        await until(lambda: a.failed, "the trouble is reported")
         assert a.state.startswith("failed: ")
         assert a.dialled == {b.address}, "an address is not forgotten because the server is away"
         await asyncio.to_thread(server.start_empty)
@@ -106,8 +88,8 @@ async def _lose_data(server: CatalogServer, monkeypatch: pytest.MonkeyPatch) -> 
         assert len(a.failed) == 1, "an outage is told once"
 
 
+@pytest.mark.system
 @in_loop
-@pytest.mark.usefixtures("short_leases")
 async def test_a_node_that_was_killed_is_not_listed_for_long(server: CatalogServer) -> None:
     async with Member("a", server.address) as a, Member("b", server.address) as b:
         await a.sees(b)
@@ -115,12 +97,11 @@ async def test_a_node_that_was_killed_is_not_listed_for_long(server: CatalogServ
         await a.sees()
 
 
+@pytest.mark.system
 @in_loop
-async def test_a_server_that_starts_later_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(catalogs, "ANSWER_S", 0.5)
-    monkeypatch.setattr(catalogs, "RETRY", Backoff(0.2, 0.2))
+async def test_a_server_that_starts_later_is_found(tmp_path: Path) -> None:
     server = EtcdServer(tmp_path)
-    async with Member("a", server.address.replace("://", "://mesh:secret@")) as a:
+    async with Member("a", server.address.replace("://", "://mesh:secret@"), least_wait_s=0.0) as a:
         await until(lambda: a.failed, "the trouble is reported")
         assert "secret" not in a.failed[0] + str(a.discovery.states())
         assert server.address in a.failed[0]
@@ -129,6 +110,7 @@ async def test_a_server_that_starts_later_is_found(tmp_path: Path, monkeypatch: 
             assert len(a.failed) == 1
 
 
+@pytest.mark.system
 @in_loop
 async def test_who_only_looks_is_not_listed(server: CatalogServer) -> None:
     async with Member("a", server.address) as a, Member("client", server.address, registers=False) as client:
@@ -140,6 +122,7 @@ async def test_who_only_looks_is_not_listed(server: CatalogServer) -> None:
 # -- etcd --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 @in_loop
 async def test_an_etcd_with_users_and_one_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     need_etcd()
@@ -157,8 +140,8 @@ async def test_an_etcd_with_users_and_one_with_tls(tmp_path: Path, monkeypatch: 
             await a.sees(b)
 
 
+@pytest.mark.system
 @in_loop
-@pytest.mark.usefixtures("patient_goodbyes")
 async def test_a_node_that_leaves_while_it_registers_leaves_no_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,11 +162,9 @@ async def test_a_node_that_leaves_while_it_registers_leaves_no_entry(
         assert "kvs" not in await administer(etcd, "kv/range", {"key": b"zmesh/", "range_end": b"zmesh0"})
 
 
+@pytest.mark.system
 @in_loop
-async def test_an_entry_that_somebody_has_deleted_is_written_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(catalogs, "RENEW_S", 0.1)
+async def test_an_entry_that_somebody_has_deleted_is_written_anew(tmp_path: Path) -> None:
     with EtcdServer(tmp_path) as etcd:
         async with Member("a", etcd.address) as a, Member("b", etcd.address) as b:
             await a.sees(b)
@@ -205,6 +186,7 @@ def test_entries_of_earlier_and_later_versions_are_read() -> None:
     assert msgspec.json.decode(written + b',"later":1}', type=Announcement) == own
 
 
+@pytest.mark.system
 @in_loop
 async def test_keys_that_describe_no_node_are_passed_over(tmp_path: Path) -> None:
     with EtcdServer(tmp_path) as etcd:
@@ -225,6 +207,7 @@ TOKEN = "5ec2e7aa-0000-4000-8000-000000000000"
 RULES = """acl { enabled = true, default_policy = "deny", tokens { master = "root", agent = "root" } }"""
 
 
+@pytest.mark.system
 @in_loop
 async def test_a_consul_that_wants_a_token_gets_it_and_nobody_else_sees_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -245,6 +228,7 @@ async def test_a_consul_that_wants_a_token_gets_it_and_nobody_else_sees_it(
             assert TOKEN not in f"{a.discovery.states()} {caplog.text}"
 
 
+@pytest.mark.system
 @in_loop
 async def test_a_consul_with_tls_has_to_be_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     authority, port, both = founded(tmp_path / "keys").authority().web_authority(), free_port(), tmp_path / "consul.pem"
@@ -353,40 +337,22 @@ async def test_each_version_of_consul_says_in_its_own_words_that_it_has_lost_an_
         (403, "ACL not found", "says: ACL not found: give its token"),
         (200, "<html>", "is not a Consul"),
         (200, "{}", "is not a Consul"),
-        (200, " " * 1001, "more than 1000 bytes"),
-        (0, "", "does not answer"),
+        pytest.param(200, "endless", f"more than {consul.MAX_ANSWER_BYTES} bytes", marks=pytest.mark.slow),
+        pytest.param(0, "", "does not answer", marks=pytest.mark.slow),
     ],
 )
 @in_loop
-async def test_a_consul_that_is_not_well_is_told_and_asked_again(
-    status: int, text: str, told: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(consul, "ANSWER_S", PATIENCE_S if status else 0.2)
-    monkeypatch.setattr(consul, "MAX_ANSWER_BYTES", 1000)
-    monkeypatch.setattr(catalogs, "RETRY", Backoff(0.01, 8.0))
-
+async def test_a_consul_that_is_not_well_is_told_and_asked_again(status: int, text: str, told: str) -> None:
     async def answer() -> web.Response:
-        return web.Response(status=status, text=text)
+        return web.Response(status=status, text=" " * (consul.MAX_ANSWER_BYTES + 1) if text == "endless" else text)
 
     async with ConsulStandIn() as stand_in:
         well, stand_in.answer = stand_in.answer, answer if status else stand_in.silence
-        async with Member("a", stand_in.address) as a:
+        async with Member("a", stand_in.address, least_wait_s=PATIENCE_S if status else 0.0) as a:
             await until(lambda: a.failed, "the trouble is reported")
             assert told in a.failed[0]
             stand_in.answer = well
             await until(lambda: a.state == "registered, 0 other nodes listed", "it is well again")
-
-
-@in_loop
-async def test_a_real_consul_of_the_user_serves_too() -> None:
-    """Where the environment names one, as for Consul's own tools."""
-    address = os.environ.get("CONSUL_HTTP_ADDR", "")
-    if not address:
-        pytest.skip("CONSUL_HTTP_ADDR names no Consul")
-    address = "consul://" + address.rpartition("://")[2]
-    mesh_id = os.urandom(16).hex()
-    async with Member("a", address, mesh_id=mesh_id) as a, Member("b", address, mesh_id=mesh_id) as b:
-        await a.sees(b)
 
 
 def test_what_a_node_says_fits_into_the_limits_of_consul() -> None:

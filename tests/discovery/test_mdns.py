@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import secrets
 import socket
 from collections.abc import Callable, Coroutine
 from typing import Any, Self
@@ -14,11 +15,12 @@ from zeroconf import DNSOutgoing, DNSService, IPVersion, Zeroconf
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from tests.integration.meshes import until
-from zmesh.discovery import addresses, mdns
-from zmesh.discovery.addresses import Announcement, DiscoveredNode, machine_id
+from zmesh.discovery import mdns
+from zmesh.discovery.addresses import MAX_KNOWN, Announcement, AnnouncementTracker, DiscoveredNode, machine_id
 from zmesh.discovery.mdns import SERVICE_TYPE, MdnsDiscovery
 
-MESH = "5e" * 16
+# All processes of this machine hear each other's announcements, also those of tests that run at the same time.
+MESH, OTHER_MESH = secrets.token_hex(16), secrets.token_hex(16)
 PATIENCE_S = 60.0
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
@@ -48,7 +50,7 @@ class Node:
             failed=self.failed.put_nowait,
             mesh="lab",
             is_alone=lambda: True,
-            nearby=self.nearby.put_nowait,
+            nearby=lambda seen: self.nearby.put_nowait(seen) if seen.mesh_id == OTHER_MESH else None,
         )
 
     async def __aenter__(self) -> Self:
@@ -82,12 +84,12 @@ def test_two_nodes_of_one_machine_find_each_other(loop_factory: LoopFactory) -> 
 
 def test_a_node_of_another_mesh_is_nearby_and_its_door_opens_and_closes() -> None:
     async def main() -> None:
-        async with Node("first") as first, Node("other", mesh_id="0f" * 16, incarnation=7) as other:
+        async with Node("first") as first, Node("other", mesh_id=OTHER_MESH, incarnation=7) as other:
             seen = await asyncio.wait_for(first.nearby.get(), PATIENCE_S)
             assert seen == Announcement(
                 node_id="other",
                 mesh="lab",
-                mesh_id="0f" * 16,
+                mesh_id=OTHER_MESH,
                 hosts=("127.0.0.1",),
                 port=7650,
                 incarnation=7,
@@ -169,11 +171,11 @@ def _properties(**changes: bytes | None) -> dict[str | bytes, str | bytes | None
 def _announcement(label: str, port: int, properties: dict[str | bytes, str | bytes | None]) -> AsyncServiceInfo:
     return AsyncServiceInfo(
         SERVICE_TYPE,
-        f"{label}.{SERVICE_TYPE}",
+        f"{label}-{MESH[:8]}.{SERVICE_TYPE}",
         port=port,
         parsed_addresses=["127.0.0.1"],
         properties=properties,
-        server=f"{label}.local.",
+        server=f"{label}-{MESH[:8]}.local.",
     )
 
 
@@ -181,7 +183,7 @@ def _odd_announcements() -> list[AsyncServiceInfo]:
     return [
         _announcement("no-txt", 7650, {}),
         _announcement("no-mesh", 7650, _properties(mesh=None)),
-        _announcement("other-mesh", 7650, _properties(mesh=b"0f" * 16)),
+        _announcement("other-mesh", 7650, _properties(mesh=OTHER_MESH.encode())),
         _announcement("no-port", 0, _properties()),
         _announcement("loopback-of-another-machine", 7650, _properties(machine=b"elsewhere")),
         _announcement("binary-machine", 7650, _properties(machine=b"\xff\xfe")),
@@ -192,8 +194,9 @@ def test_announcements_that_cannot_be_used_are_ignored() -> None:
     async def main() -> None:
         stranger = AsyncZeroconf(interfaces=["127.0.0.1"], ip_version=IPVersion.V4Only)
         async with Node("first") as first:
-            for info in _odd_announcements():
-                await (await stranger.async_register_service(info, cooperating_responders=True))
+            odd = _odd_announcements()
+            repetitions = [await stranger.async_register_service(info, cooperating_responders=True) for info in odd]
+            await asyncio.gather(*repetitions)
             good = _announcement("good", 7700, _properties(node=b"\xff binary name", incarnation=None))
             await (await stranger.async_register_service(good, cooperating_responders=True))
             found = await first.next_found()
@@ -219,21 +222,14 @@ def test_garbage_on_the_multicast_group_is_ignored() -> None:
     _run(main())
 
 
-def test_the_number_of_remembered_nodes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(addresses, "MAX_KNOWN", 2)
-
-    async def main() -> None:
-        stranger = AsyncZeroconf(interfaces=["127.0.0.1"], ip_version=IPVersion.V4Only)
-        async with Node("first") as first:
-            for number in range(3):
-                info = _announcement(f"invented-{number}", 7650, _properties(node=b"n%d" % number))
-                await (await stranger.async_register_service(info, cooperating_responders=True))
-            seen = {(await first.next_found()).source, (await first.next_found()).source}
-            assert seen == {"mDNS: n0", "mDNS: n1"}
-            assert first.found.empty()
-        await stranger.async_close()
-
-    _run(main())
+def test_the_number_of_remembered_nodes_is_bounded() -> None:
+    found: list[DiscoveredNode] = []
+    tracker = AnnouncementTracker(MESH, "first", "mDNS", found.append, lambda _: None)
+    for number in range(MAX_KNOWN + 1):
+        invented = Announcement(node_id=f"n{number}", mesh_id=MESH, hosts=("10.0.0.5",), port=7650)
+        tracker.consider(f"invented-{number}", invented)
+    assert [node.source for node in found] == [f"mDNS: n{number}" for number in range(MAX_KNOWN)]
+    assert len(tracker) == MAX_KNOWN
 
 
 def test_hosts_without_numeric_addresses_are_reported() -> None:

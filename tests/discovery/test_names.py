@@ -10,8 +10,8 @@ import pytest
 from tests.discovery.members import Member
 from tests.discovery.servers import ConsulServer, Dnsmasq
 from tests.integration.meshes import in_loop, until
-from zmesh.core.backoff import Backoff
-from zmesh.discovery import names
+
+pytestmark = pytest.mark.system
 
 PLAIN = ("--host-record=mesh.test,127.0.0.2", "--host-record=mesh.test,127.0.0.3,::1")
 SERVICES = (
@@ -23,10 +23,7 @@ SERVICES = (
 
 
 @pytest.fixture
-def dns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dnsmasq]:
-    for name in ("REFRESH_S", "REFRESH_MAX_S"):
-        monkeypatch.setattr(names, name, 0.1)
-    monkeypatch.setattr(names, "RETRY", Backoff(0.1, 0.1))
+def dns(tmp_path: Path) -> Iterator[Dnsmasq]:
     with Dnsmasq(tmp_path, *PLAIN) as server:
         yield server
 
@@ -49,16 +46,13 @@ async def test_service_records_have_ports_and_come_first(dns: Dnsmasq) -> None:
 
 
 @in_loop
-async def test_containers_come_and_go_and_no_answer_means_no_change(
-    dns: Dnsmasq, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_containers_come_and_go_and_no_answer_means_no_change(dns: Dnsmasq) -> None:
     async with Member("a", dns.address("mesh.test")) as a:
         await until(lambda: len(a.dialled) == 3, "all are dialled")
         dns.change("--host-record=mesh.test,127.0.0.4")
         await a.sees_at([("127.0.0.4", 7650)])
         a.failed.clear()  # the server was away for a moment
         dns.stop()
-        monkeypatch.setattr(names, "ANSWER_S", 0.5)
         await until(lambda: a.failed, "the silence is reported")
         assert a.state.startswith("failed: ")
         await a.sees_at([("127.0.0.4", 7650)])

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.integration.meshes import in_loop, until
-from zmesh.discovery import search
+from tests.discovery.clock import on_virtual_clock
+from tests.integration.meshes import until
 from zmesh.discovery.addresses import DiscoveredNode
 from zmesh.discovery.search import AT_ONCE, Candidates
 
@@ -42,13 +42,7 @@ async def dialling() -> AsyncIterator[Found]:
             await running
 
 
-@pytest.fixture(autouse=True)
-def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(search, "SETTLE_S", 0.05)
-    monkeypatch.setattr(search, "REVIEW_S", 0.1)
-
-
-@in_loop
+@on_virtual_clock
 async def test_of_many_nodes_a_few_are_dialled_and_the_others_if_nobody_tells_of_them() -> None:
     async with dialling() as found:
         for node in LISTED:
@@ -61,7 +55,7 @@ async def test_of_many_nodes_a_few_are_dialled_and_the_others_if_nobody_tells_of
         assert len(found.dialled) <= AT_ONCE + 2
 
 
-@in_loop
+@on_virtual_clock
 async def test_a_member_that_was_lost_and_is_listed_is_dialled_again() -> None:
     async with dialling() as found:
         found.members = {("10.0.0.1", 7650), ("10.0.0.2", 7650)}
@@ -70,7 +64,7 @@ async def test_a_member_that_was_lost_and_is_listed_is_dialled_again() -> None:
         await until(lambda: found.dialled == {("10.0.0.1", 7650)}, "it is dialled")
 
 
-@in_loop
+@on_virtual_clock
 async def test_an_address_is_forgotten_when_nobody_names_it_any_more() -> None:
     async with dialling() as found:
         twice = DiscoveredNode(LISTED[0].hosts, 7650, "another way")
