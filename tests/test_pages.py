@@ -25,8 +25,16 @@ from typing import Any
 import pytest
 
 import zmesh
-from docs import reference
-from tests.tools.programs import PATIENCE_S, Program, command, environment, node_port, run
+from tests.tools.programs import (
+    DEFAULT_TIMES,
+    PATIENCE_S,
+    Program,
+    command,
+    environment,
+    node_port,
+    run,
+    through_door,
+)
 from zmesh.config import ALL_SETTINGS, NODE_SETTINGS, PLAIN_SETTINGS, read_settings_file
 from zmesh.security import read_policy
 from zmesh.storage.encryption import KEY_VARIABLE
@@ -176,17 +184,14 @@ def test_every_name_of_zmesh_exists(name: str) -> None:
 # -- what `make docs` writes -------------------------------------------------------------------------------------------
 
 
-def test_the_reference_is_that_of_the_source() -> None:
-    stale = [path.name for path, text in reference.pages().items() if path.read_text(encoding="utf-8") != text]
-    assert stale == [], "run 'make docs', and commit what it has written"
-
-
 def test_every_public_name_and_field_is_explained() -> None:
-    bare = []
-    for path, text in reference.pages().items():
-        if path.parent == reference.PAGES:
-            bare += [f"{path.name}: {line}" for line in text.splitlines() if re.search(r"\|\s*\|$", line)]
-            bare += [f"{path.name}: {head}" for head in re.findall(r"^(#{3,4} .*)\n+(?=#|\Z)", text, re.MULTILINE)]
+    """``make check`` sees to it that these pages are those of the source."""
+    pages, bare = sorted((ROOT / "docs/reference").glob("*.md")), []
+    assert len(pages) > 3
+    for path in pages:
+        text = path.read_text(encoding="utf-8")
+        bare += [f"{path.name}: {line}" for line in text.splitlines() if re.search(r"\|\s*\|$", line)]
+        bare += [f"{path.name}: {head}" for head in re.findall(r"^(#{3,4} .*)\n+(?=#|\Z)", text, re.MULTILINE)]
     assert bare == []
 
 
@@ -208,13 +213,10 @@ def commands(name: str) -> list[list[str]]:
 def test_the_commands_of_the_pages_are_understood() -> None:
     found = [words for name in WRITTEN_BY_HAND for words in commands(name)]
     assert len(found) >= 10
+    parsers = {"zmesh": shell_parser(), "zmesh-node": Parser(prog="zmesh-node")}
+    add_flags(parsers["zmesh-node"], NODE_SETTINGS)
     for program, *arguments in found:
-        if program == "zmesh":
-            shell_parser().parse_args(arguments)
-        else:
-            parser = Parser(prog="zmesh-node")
-            add_flags(parser, NODE_SETTINGS)
-            parser.parse_args(arguments)
+        parsers[program].parse_args(arguments)
 
 
 def test_the_settings_file_is_read(tmp_path: Path) -> None:
@@ -246,10 +248,10 @@ def test_the_policies_of_the_manual_are_sound() -> None:
 # -- programs ----------------------------------------------------------------------------------------------------------
 
 
-def run_program(directory: Path, code: str) -> str:
+def run_program(directory: Path, code: str, more: dict[str, str] | None = None) -> str:
     """Save a program and run it; what it prints."""
     (directory / "program.py").write_text(code, encoding="utf-8")
-    command_line, home = [sys.executable, "program.py"], environment(directory)
+    command_line, home = [sys.executable, "program.py"], environment(directory, more)
     done = subprocess.run(
         command_line, cwd=directory, env=home, capture_output=True, text=True, check=False, timeout=PATIENCE_S
     )
@@ -262,12 +264,15 @@ def test_the_programs_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
     assert len(hello.splitlines()) <= 10
     (tmp_path / "shout.py").write_text(shout, encoding="utf-8")
     at = ("--listen", f"tcp://127.0.0.1:{node_port()}", "--name", "desk")
-    with Program(command("zmesh-node", "--json", *at, "--agent", "shout:shout"), home=tmp_path) as node:
+    with Program(
+        command("zmesh-node", "--json", *at, "--agent", "shout:shout"), home=tmp_path, more=DEFAULT_TIMES
+    ) as node:
         node.event("banner")
-        assert f"```\n{run_program(tmp_path, hello)}```" in text_of("README.md")
+        assert f"```\n{run_program(tmp_path, hello, DEFAULT_TIMES)}```" in text_of("README.md")
         assert run("zmesh", "request", "shout", "hello", home=tmp_path).stdout == b"HELLO"
 
 
+@pytest.mark.slow
 def test_the_first_agent_answers_a_shell_and_a_program(tmp_path: Path) -> None:
     agents, program = blocks("docs/start.md", "python")
     (tmp_path / "my_agents.py").write_text(agents, encoding="utf-8")
@@ -279,12 +284,14 @@ def test_the_first_agent_answers_a_shell_and_a_program(tmp_path: Path) -> None:
         assert run_program(tmp_path, program) == "5\n"
 
 
+@pytest.mark.slow
 def test_the_program_that_traces_prints_its_spans(tmp_path: Path) -> None:
     (program,) = (block for block in blocks("docs/monitoring.md", "python") if "opentelemetry" in block)
     printed = run_program(tmp_path, program)
     assert re.findall(r'"name": "(.*)"', printed) == ["process 9", "request 9"]
 
 
+@pytest.mark.system
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is missing (Debian: apt-get install curl)")
 def test_the_mesh_can_be_called_as_the_page_on_http_says(tmp_path: Path) -> None:
     (site,) = blocks("docs/gateway.md", "python")
@@ -293,7 +300,7 @@ def test_the_mesh_can_be_called_as_the_page_on_http_says(tmp_path: Path) -> None
     served = [sys.executable, "-m", "uvicorn", "--port", str(port), "site_of_mine:application"]
     with Program(served, home=tmp_path) as server:
         server.error("Uvicorn running on")
-        token = run("zmesh", "token", home=tmp_path).stdout.decode().strip()
+        token = through_door("token", home=tmp_path).stdout.decode().strip()
         (calling,) = [line for line in blocks("docs/gateway.md", "sh")[1].splitlines() if line.startswith("curl")]
         for written, here in (
             ("8080/v1", f"{port}/mesh/v1"),
@@ -318,7 +325,12 @@ def test_the_snippets_of_a_page_run_one_after_the_other(name: str, tmp_path: Pat
         assert run_program(tmp_path, program)
 
     async def session() -> None:
-        where = {"home": tmp_path / "home", "mdns": False, "listen": f"tcp://127.0.0.1:{node_port()}"}
+        where = {
+            "home": tmp_path / "home",
+            "mdns": False,
+            "preset": "patient",
+            "listen": f"tcp://127.0.0.1:{node_port()}",
+        }
         async with zmesh.AgentNetwork(zmesh.NetworkConfig(**PLAIN_SETTINGS | where)) as network:
             await network.register_agent(9, ["shorten"], handler=lambda message: message.payload[:10])
             known = {"asyncio": asyncio, "zmesh": zmesh, "network": network, "agent": await network.register_agent()}
