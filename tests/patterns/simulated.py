@@ -12,8 +12,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import pytest
+
 from zmesh.patterns.machine import DeliverItem, PatternMachine, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, Process
+
+
+def seeds(count: int, quick: int) -> list[Any]:
+    """The first seeds, of which ``make test`` runs ``quick``."""
+    return [pytest.param(seed, marks=pytest.mark.slow if seed >= quick else ()) for seed in range(count)]
 
 
 @dataclass(frozen=True, slots=True)

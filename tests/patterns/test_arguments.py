@@ -17,7 +17,7 @@ import zmq
 import zmq.asyncio
 
 import zmesh.patterns
-from tests.patterns.peers import endpoint_of, free_endpoint_of_four, raw_socket
+from tests.patterns.peers import endpoint_of, free_endpoint, free_endpoint_of_four, raw_socket
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.patterns import (
     BlackBoxReader,
@@ -33,7 +33,6 @@ from zmesh.patterns import (
     TransferClient,
 )
 
-NOWHERE = "tcp://127.0.0.1:1"
 ANYWHERE = "tcp://127.0.0.1:*"
 QUIETLY = {zmq.LINGER: 0}
 
@@ -41,12 +40,12 @@ QUIETLY = {zmq.LINGER: 0}
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: FreelanceClient(NOWHERE, options=QUIETLY),
-        lambda: LastValueCache(NOWHERE, ANYWHERE),
-        lambda: BlackBoxReader(NOWHERE, ANYWHERE, topics=b"price"),
-        lambda: NumberedSubscriber(NOWHERE, b"price", options=QUIETLY),
-        lambda: SnailSubscriber((NOWHERE, NOWHERE), topics=b"price"),
-        lambda: MajordomoWorker(NOWHERE, b"echo", options=QUIETLY),
+        lambda: FreelanceClient(free_endpoint(), options=QUIETLY),
+        lambda: LastValueCache(free_endpoint(), ANYWHERE),
+        lambda: BlackBoxReader(free_endpoint(), ANYWHERE, topics=b"price"),
+        lambda: NumberedSubscriber(free_endpoint(), b"price", options=QUIETLY),
+        lambda: SnailSubscriber((free_endpoint(), free_endpoint()), topics=b"price"),
+        lambda: MajordomoWorker(free_endpoint(), b"echo", options=QUIETLY),
     ],
     ids=["an endpoint", "a source", "a worker", "a prefix", "a topic", "a service as bytes"],
 )
@@ -68,17 +67,17 @@ def terminated_context() -> zmq.Context[zmq.Socket[bytes]]:
 @pytest.mark.parametrize(
     ("make", "advice"),
     [
-        (lambda: SnailSubscriber(NOWHERE, topics=["price"]), "a topic is bytes, not str: encode it"),
+        (lambda: SnailSubscriber(free_endpoint(), topics=["price"]), "a topic is bytes, not str: encode it"),
         (lambda: LazyPirateClient(b"tcp://one:1"), "that is a text, such as 'tcp://"),
         (lambda: LazyPirateClient("127.0.0.1:5555"), "for example 'tcp://127.0.0.1:5555'"),
         (lambda: LazyPirateClient("tcp://127.0.0.1:99999"), "ports go up to 65535"),
         (lambda: MajordomoBroker("tcp://127.0.0.1:99999"), "ports go up to 65535"),
         (lambda: LazyPirateClient("inproc://server"), "pass it as context="),
-        (lambda: LazyPirateClient(NOWHERE, context=terminated_context()), "an open one, or none"),
-        (lambda: LazyPirateClient(NOWHERE, context=5), "must be a zmq.Context"),
-        (lambda: LazyPirateClient(NOWHERE, options=[1]), "must be a dictionary"),
-        (lambda: TransferClient(NOWHERE, window=64), r"for example Window\(chunks=64"),
-        (lambda: MajordomoWorker(NOWHERE, "echo", pulse=1.0), r"must be a Pulse, for example Pulse\("),
+        (lambda: LazyPirateClient(free_endpoint(), context=terminated_context()), "an open one, or none"),
+        (lambda: LazyPirateClient(free_endpoint(), context=5), "must be a zmq.Context"),
+        (lambda: LazyPirateClient(free_endpoint(), options=[1]), "must be a dictionary"),
+        (lambda: TransferClient(free_endpoint(), window=64), r"for example Window\(chunks=64"),
+        (lambda: MajordomoWorker(free_endpoint(), "echo", pulse=1.0), r"must be a Pulse, for example Pulse\("),
     ],
 )
 def test_the_error_says_what_to_write(make: Callable[[], Any], advice: str) -> None:
@@ -112,7 +111,7 @@ def test_too_many_sockets_are_reported() -> None:
     with zmq.Context() as context:
         context.set(zmq.MAX_SOCKETS, 1)
         with context.socket(zmq.PUSH), pytest.raises(UsageError, match="too many open sockets"):
-            LazyPirateClient(NOWHERE, context=context)
+            LazyPirateClient(free_endpoint(), context=context)
 
 
 @pytest.mark.parametrize("host", ["localhost", socket.if_indextoname(1)])
@@ -134,7 +133,7 @@ def test_a_negative_limit_for_frames_is_none() -> None:
 
 
 def test_waits_that_are_no_numbers_are_refused() -> None:
-    with NumberedSubscriber(NOWHERE, options=QUIETLY) as subscriber:
+    with NumberedSubscriber(free_endpoint(), options=QUIETLY) as subscriber:
         for timeout_s in ("5", float("nan")):
             with pytest.raises(UsageError, match="a number of seconds"):
                 subscriber.receive(timeout_s)
@@ -153,18 +152,19 @@ def _classes() -> Iterator[type]:
 def _fitting(cls: type, tmp_path: Path) -> dict[str, Any]:
     """What the class can be made with."""
     listens = not cls.__name__.endswith(("Client", "Worker", "Subscriber")) and cls.__name__ != "TitanicServer"
+    nobody = free_endpoint()
     fitting = {
-        "endpoint": ANYWHERE if listens else NOWHERE,
-        "endpoints": [NOWHERE, "tcp://127.0.0.1:2"],
+        "endpoint": ANYWHERE if listens else nobody,
+        "endpoints": [nobody, free_endpoint()],
         "is_primary": True,
         "path": tmp_path / "titanic.db",
-        "servers": NOWHERE,
+        "servers": nobody,
         "service": "echo",
     }
     if cls.__name__ == "CloneServer":
         fitting["endpoint"] = free_endpoint_of_four()
     needed = [each.name for each in inspect.signature(cls).parameters.values() if each.default is each.empty]
-    return {name: fitting.get(name, ANYWHERE if name in LISTENING else NOWHERE) for name in needed}
+    return {name: fitting.get(name, ANYWHERE if name in LISTENING else nobody) for name in needed}
 
 
 LISTENING = ("clients", "own", "subscribers", "tap", "workers")

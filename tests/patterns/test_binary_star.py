@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 from tests.patterns.peers import end, endpoint_of, free_endpoint, raw_socket, start
-from tests.patterns.simulated import PatternProcess
+from tests.patterns.simulated import PatternProcess, seeds
 from zmesh.errors import ConfigurationError, RequestTimeout
 from zmesh.patterns import (
     AsyncBinaryStarClient,
@@ -167,7 +167,7 @@ def test_of_two_primaries_one_stays_active_and_the_other_fails() -> None:
 
 def test_a_client_needs_two_servers() -> None:
     with pytest.raises(ConfigurationError, match="two servers, not 1"):
-        BinaryStarClient(["tcp://127.0.0.1:1"])
+        BinaryStarClient([free_endpoint()])
 
 
 # -- on sockets --------------------------------------------------------------------------------------------------------
@@ -229,6 +229,7 @@ with BinaryStarServer(clients, own, peer, is_primary=is_primary == "1", pulse=Pu
 """
 
 
+@pytest.mark.slow
 def test_every_request_is_answered_while_one_server_after_the_other_is_killed() -> None:
     clients, words_at = [free_endpoint() for _ in range(2)], [free_endpoint() for _ in range(2)]
 
@@ -367,11 +368,13 @@ def simulate(seed: int, *, may_cut: bool, machine: type[BinaryStarMachine] = Bin
 
 
 # The last seed has found a server that believed what had been said before it slept.
-@pytest.mark.parametrize("seed", [*range(7), 178])
+@pytest.mark.computes
+@pytest.mark.parametrize("seed", [*seeds(7, quick=2), 178])
 def test_only_one_server_is_active_at_a_time(seed: int) -> None:
     assert simulate(seed, may_cut=False).refused == 0
 
 
+@pytest.mark.computes
 def test_after_a_network_partition_the_lower_token_is_refused() -> None:
     assert sum(simulate(seed, may_cut=True).refused for seed in range(5)) > 0
 
@@ -398,6 +401,8 @@ class StartsFromZero(BinaryStarMachine):
         super().__init__(**settings | {"started_at_ms": 0})
 
 
+@pytest.mark.computes
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "may_cut", "complaint"),
     [

@@ -19,7 +19,7 @@ import zmq
 
 from tests.patterns.cable import cable
 from tests.patterns.peers import PATIENCE_MS, end, free_endpoint_of_four, raw_socket, start
-from tests.patterns.simulated import PatternProcess
+from tests.patterns.simulated import PatternProcess, seeds
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer, Pulse
 from zmesh.patterns.binary_star import (
@@ -436,6 +436,7 @@ def _passive_with(keys: int, servers: list[subprocess.Popen[str]]) -> int:
                 return list(said).index(pipe)
 
 
+@pytest.mark.slow
 def test_the_map_survives_when_the_two_servers_are_killed_in_turn() -> None:
     endpoints = [free_endpoint_of_four() for _ in range(2)]
 
@@ -578,12 +579,14 @@ def simulate(
         assert values == {key: value for key, value in confirmed.items() if value}, "a change is lost"
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.computes
+@pytest.mark.parametrize("seed", seeds(SEEDS, quick=3))
 def test_all_copies_are_equal_after_the_faults(seed: int) -> None:
     simulate(seed, may_end=True)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.computes
+@pytest.mark.parametrize("seed", seeds(5, quick=2))
 def test_no_confirmed_change_is_lost_while_the_servers_run(seed: int) -> None:
     simulate(seed, may_end=False)
 
@@ -605,6 +608,8 @@ class StaysWithOne(CloneClientMachine):
         super().__init__(1, *arguments, **settings)
 
 
+@pytest.mark.computes
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "complaint"),
     [

@@ -176,6 +176,7 @@ with FreelanceServer(sys.argv[1]) as server:
 """
 
 
+@pytest.mark.slow
 def test_every_request_is_answered_while_one_server_after_the_other_is_killed() -> None:
     endpoints = [free_endpoint() for _ in range(2)]
     servers: list[subprocess.Popen[str]] = [start(SERVER, endpoint) for endpoint in endpoints]
@@ -261,6 +262,7 @@ def simulate(seed: int, client_class: type[ClientProcess] = ClientProcess) -> in
     return process.answers
 
 
+@pytest.mark.computes
 @pytest.mark.parametrize("seed", range(10))
 def test_while_one_server_runs_every_request_is_answered(seed: int) -> None:
     assert simulate(seed) > 100

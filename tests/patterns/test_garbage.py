@@ -140,6 +140,7 @@ def _use(machine: PatternMachine[Any], now: float, effects: Sequence[Any]) -> No
             list(machine.take(now, item))
 
 
+@pytest.mark.computes
 @pytest.mark.parametrize("name", MACHINES)
 def test_a_machine_survives_garbage(name: str) -> None:
     make, sockets, is_router = MACHINES[name]

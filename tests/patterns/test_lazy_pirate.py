@@ -159,6 +159,7 @@ def _ask_until_the_last_life(ask: Callable[[bytes], list[bytes]]) -> tuple[int, 
     raise AssertionError("the server did not live on")
 
 
+@pytest.mark.slow
 def test_while_the_server_is_killed_100_times_every_request_is_answered_or_reported() -> None:
     endpoint = free_endpoint()
     server = start(MORTAL_SERVER, endpoint, str(DEATHS))

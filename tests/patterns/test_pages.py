@@ -51,6 +51,7 @@ def test_the_diagram_on_the_page_is_the_codes_table(page: str) -> None:
         assert diagram in text, f"{page} should have this:\n{diagram}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", sorted(path.name for path in PAGES.glob("*.md") if path.name != "README.md"))
 def test_the_programs_of_a_page_run_as_they_stand(page: str, tmp_path: Path) -> None:
     """All at the same time, in an empty directory, on ports that are free. The last one prints something."""
@@ -96,10 +97,15 @@ def test_links_lead_somewhere() -> None:
     assert [(page, link) for page, link in links if not (PAGES / link).exists()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda path: path.stem)
-def test_examples_are_short_and_run(example: Path) -> None:
-    assert len(example.read_text(encoding="utf-8").splitlines()) <= 40
-    done = subprocess.run([sys.executable, str(example)], capture_output=True, text=True, timeout=60)
+def test_examples_are_short_and_run(example: Path, tmp_path: Path) -> None:
+    """On ports that are free, in place of those from 5550 to 5599."""
+    text, first_port = example.read_text(encoding="utf-8"), free_port(50)
+    assert len(text.splitlines()) <= 40
+    copy = tmp_path / example.name
+    copy.write_text(re.sub(r"(?<=:)55[5-9]\d\b", lambda port: str(first_port + int(port[0]) - 5550), text), "utf-8")
+    done = subprocess.run([sys.executable, str(copy)], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     assert done.stdout
 

@@ -242,6 +242,7 @@ with ParanoidPirateWorker(endpoint, pulse=Pulse(0.1, 1.0)) as worker:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill", [signal.SIGKILL, signal.SIGSTOP])
 def test_every_request_is_answered_while_workers_die_or_hang(kill: signal.Signals) -> None:
     limits = Limits(work_s=0.5, tries=10)
@@ -386,6 +387,7 @@ class ServiceCall(MajordomoClientMachine):
         return super().receive(now, socket, frames)[:1]
 
 
+@pytest.mark.computes
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize(
     "subject", [QueueSubject, _majordomo_subject(1), _majordomo_subject(2)], ids=["PPP", "MDP 1", "MDP 2"]
@@ -413,6 +415,7 @@ def _failure(seed: int, **parts: Any) -> str:
     return run_trial(draw_scenario(QueueSubject.settings, seed), type("Ablated", (QueueSubject,), parts)).failure
 
 
+@pytest.mark.computes
 @pytest.mark.parametrize(
     ("part", "complaint"),
     [

@@ -40,7 +40,7 @@ with ParanoidPirateWorker(sys.argv[1], pulse=Pulse(0.1, 1.0)) as worker:
 """
 
 
-@pytest.mark.parametrize("kill", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("kill", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
 def test_every_task_is_done_although_workers_die_or_hang(kill: signal.Signals, tmp_path: Path) -> None:
     tasks = [b"task %d" % number for number in range(14)]
     for fatal in tasks[4::4]:  # for three of the four workers

@@ -451,6 +451,7 @@ class TitanicSubject(Subject):
         return [f"{len(wrong)} of {len(self._asked)} are not answered"] if wrong else []
 
 
+@pytest.mark.computes
 @pytest.mark.parametrize("seed", range(12))
 def test_every_submitted_request_is_answered(seed: int) -> None:
     assert_holds(TitanicSubject, seed)

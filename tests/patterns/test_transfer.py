@@ -12,7 +12,7 @@ import zmq
 
 from tests.integration.meshes import PATIENCE_S
 from tests.patterns.peers import end, endpoint_of, free_endpoint, raw_socket, start
-from tests.patterns.simulated import PatternProcess
+from tests.patterns.simulated import PatternProcess, seeds
 from zmesh.core.streams import StreamSource
 from zmesh.errors import ConfigurationError, Refused, RequestTimeout, UsageError
 from zmesh.patterns import AsyncTransferClient, AsyncTransferServer, TransferClient, TransferServer, Window
@@ -279,7 +279,8 @@ class TransferSubject(Subject):
         return [f"{c} gets nothing" for c in clients if not isinstance(c, Fetching) or not c.whole_in_a_row]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.computes
+@pytest.mark.parametrize("seed", seeds(6, quick=2))
 def test_every_transfer_is_complete_and_keeps_to_its_window(seed: int) -> None:
     assert_holds(TransferSubject, seed)
 
@@ -310,6 +311,8 @@ def _failures(**parts: type[PatternProcess]) -> list[str]:
     return []
 
 
+@pytest.mark.computes
+@pytest.mark.slow
 @pytest.mark.parametrize(("machine", "complaint"), [(AsksOnce, "gets nothing"), (TakesAnyChunk, "not the right ones")])
 def test_the_simulation_notices_when_a_rule_is_missing(machine: type[TransferClientMachine], complaint: str) -> None:
     (failure,) = _failures(fetching=type("AblatedFetching", (Fetching,), {"machine_class": machine}))
@@ -351,6 +354,7 @@ for life in range(deaths + 1):
 """
 
 
+@pytest.mark.slow
 def test_a_server_that_is_killed_ten_times_sends_everything_once() -> None:
     endpoint = free_endpoint()
     server = start(MORTAL_SERVER, endpoint, "10")
