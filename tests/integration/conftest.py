@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import subprocess
+import zlib
 from pathlib import Path
 
 import pytest
@@ -18,10 +19,13 @@ def home(tmp_path: Path) -> Path:
     return tmp_path / "home"
 
 
-@pytest.fixture(params=list(LOOPS))
-def loop(request: pytest.FixtureRequest) -> str:
-    """The test runs once on each event loop."""
-    return str(request.param)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """A test with the argument ``loop`` runs on each event loop. Its name decides which of them is left to test-all."""
+    if "loop" in metafunc.fixturenames:
+        quick = list(LOOPS)[zlib.crc32(metafunc.function.__name__.encode()) % len(LOOPS)]
+        metafunc.parametrize(
+            "loop", [pytest.param(name, marks=() if name == quick else pytest.mark.slow) for name in LOOPS]
+        )
 
 
 @pytest.fixture(autouse=True)

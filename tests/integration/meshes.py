@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import gc
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -13,6 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 import uvloop
+from msgspec.structs import replace
 
 import zmesh
 from zmesh import NetworkConfig
@@ -29,6 +29,8 @@ PATIENCE_S = 60.0  # for what takes milliseconds on an idle machine: only a test
 POLL_S = 0.002
 SLOW_POLL_S = 0.025  # in a long wait: looking every 2 ms would cost more than two idle nodes do
 LOOPBACK = "tcp://127.0.0.1:0"
+# For a test in which a wait for an answer must run out: as the preset patient, with the usual limits of those waits.
+USUAL_WAITS = Timings(suspect_after_s=20.0, dead_after_s=30.0)
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
     "uvloop": uvloop.new_event_loop,
@@ -39,9 +41,10 @@ Test = Callable[..., Awaitable[None]]
 
 async def until(condition: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> None:
     """Wait until a condition holds; one that never does fails the test, which says ``what`` it waited for."""
-    began = time.monotonic()
+    clock = asyncio.get_running_loop().time
+    began = clock()
     while not condition():
-        waited_s = time.monotonic() - began
+        waited_s = clock() - began
         assert waited_s < patience_s, f"waited {patience_s:g} s in vain until {what}"
         await asyncio.sleep(min(POLL_S + waited_s / 20, SLOW_POLL_S))
 
@@ -84,6 +87,13 @@ def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)
 
 
+def near_size(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    """A mesh of more members is wide. Its views still follow each other as quickly as those of a near one."""
+    for name, preset in PRESETS.items():
+        membership = replace(preset.membership, near_size=size, batch_max_s=preset.membership.batch_s)
+        monkeypatch.setitem(PRESETS, name, replace(preset, membership=membership))
+
+
 def config(home: Path, node_id: str | None, **settings: Any) -> NetworkConfig:
     """A node that nobody outside of the test finds, and that takes no stall of this machine for a failure."""
     usual = {"home": home, "node_id": node_id, "listen": LOOPBACK, "mdns": False, "preset": "patient"}
@@ -109,12 +119,17 @@ class Mesh:
                 if kind is None and node.is_joined:
                     stack.callback(_check_health, node)
 
+    def network(self, node_id: str | None, **settings: Any) -> zmesh.AgentNetwork:
+        """A node that has not joined yet."""
+        network = zmesh.AgentNetwork(config(self.home, node_id, **settings))
+        self.nodes.append(network)
+        return network
+
     async def node(
         self, node_id: str | None, *, by: zmesh.AgentNetwork | None = None, **settings: Any
     ) -> zmesh.AgentNetwork:
         """Start a node, and have it join by another; returns when every node of this mesh sees every other."""
-        network = zmesh.AgentNetwork(config(self.home, node_id, **settings))
-        self.nodes.append(network)
+        network = self.network(node_id, **settings)
         by = by or next((node for node in self.nodes if node.is_joined), None)
         await network.join_network(by.info().addresses if by is not None else ())
         joined = [node for node in self.nodes if node.is_joined]

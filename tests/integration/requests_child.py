@@ -56,7 +56,7 @@ def _start(arguments: list[str]) -> subprocess.Popen[bytes]:
 
 
 async def _main(home: str, node_id: str, address: str, agent_id: str, timeout_s: str) -> None:
-    settings = config(Path(home), node_id, bootstrap=(address,), preset="local")
+    settings = config(Path(home), node_id, bootstrap=(address,))
     async with zmesh.AgentNetwork(settings) as network:
         agent = await network.register_agent(7)
         await network.registry.wait_for_agent(int(agent_id), PATIENCE_S)

@@ -83,7 +83,7 @@ HANDLERS: dict[str, Any] = {
 
 
 async def _main(home: str, node_id: str, address: str, kind: str) -> None:
-    settings = config(Path(home), node_id, bootstrap=(address,), preset="local")
+    settings = config(Path(home), node_id, bootstrap=(address,))
     async with zmesh.AgentNetwork(settings) as network:
         await network.register_agent(9, handler=HANDLERS[kind])
         print("ready", flush=True)

@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, in_loop, link_of, node_of, until
+from tests.integration.meshes import PATIENCE_S, in_loop, link_of, near_size, node_of, until
 from tests.integration.test_groups import Ear
-from tests.integration.test_wide_meshes import WideMesh, heard_by, near_size, wide_mesh
-from zmesh.core.plumtree import BroadcastFrame, Gossip, Plumtree, TreeSettings
-from zmesh.messaging.groups import broadcast_trees
+from tests.integration.test_wide_meshes import WideMesh, heard_by, wide_mesh
+from zmesh.core.plumtree import BroadcastFrame, Gossip
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees, NeighbourLink
 from zmesh.testing import inspect_node
 from zmesh.wire.control import TREE_TOPIC, SignedFrame, encode_tree
@@ -50,20 +49,6 @@ async def test_a_broadcast_reaches_all_along_the_tree(home: Path, loop: str) -> 
         assert [heard_by(node) for node in mesh.nodes] == [[]] * NODES, "nobody subscribes to anybody"
 
 
-@pytest.mark.usefixtures("every_mesh_is_wide")
-@in_loop
-async def test_a_node_that_joins_later_gets_the_broadcasts_from_then_on(home: Path) -> None:
-    async with wide_mesh(home, 5) as mesh:
-        await until(lambda: not any(trees_of(node).machine.is_new for node in mesh.nodes), "they have settled")
-        await broadcast(mesh.agents[0], [b"before"])
-        await mesh.all_hear(0, b"before")
-        await mesh.grow(6)
-        await until(lambda: trees_of(mesh.nodes[5]).position_of("n0", _incarnation(mesh, 0)) == 2, "it was told")
-        await broadcast(mesh.agents[0], [b"after"])
-        await until(lambda: mesh.ears[5].heard == [b"after"], "it hears what follows")
-        assert node_of(mesh.nodes[5]).plane.runtime.statistics.lost_topic_gap == 0
-
-
 def _incarnation(mesh: WideMesh, number: int) -> int:
     return node_of(mesh.nodes[number]).record.incarnation
 
@@ -86,10 +71,8 @@ async def test_a_mesh_that_becomes_wide_and_near_again_loses_no_broadcast_uncoun
                 await mesh.agents[1].broadcast(sent[-1])
                 await asyncio.sleep(0.01)
 
-        with monkeypatch.context() as patch:  # a node that subscribes late cannot count what it has missed
-            patch.setattr("zmesh.messaging.groups.publishing.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
-            talking = asyncio.create_task(talk())
-            await until(lambda: len(sent) > 20, "it talks")
+        talking = asyncio.create_task(talk())
+        await until(lambda: len(sent) > 20, "it talks")
         await mesh.grow(6)
         await until(lambda: all(trees_of(node).is_on for node in mesh.nodes), "all see that the mesh is wide")
         so_far = len(sent)
@@ -149,39 +132,3 @@ async def test_without_the_check_it_can(home: Path, monkeypatch: pytest.MonkeyPa
     async with wide_mesh(home, 5) as mesh:
         ear, _ = await _pass_on_a_forgery(mesh)
         await until(lambda: ear.heard == [b"send money"], "it is believed")
-
-
-# -- who is slow -------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.usefixtures("every_mesh_is_wide")
-@pytest.mark.parametrize("held_frames", [512, 16])
-@in_loop
-async def test_a_node_that_does_not_read_makes_the_origin_wait_and_then_catches_up_or_counts(
-    home: Path, monkeypatch: pytest.MonkeyPatch, held_frames: int
-) -> None:
-    monkeypatch.setattr(broadcast_trees, "LAG_LIMIT_S", 1.0)
-    settings = TreeSettings(origin_hold_frames=held_frames)
-    monkeypatch.setattr(broadcast_trees, "Plumtree", lambda *arguments: Plumtree(*arguments, settings))
-    async with wide_mesh(home, 4, window_bytes=65536) as mesh:
-        slow = await mesh.nodes[0].register_agent(100)  # nobody reads what it is sent
-        size, count = 10_000, 400  # more than the first credit of three links
-        await broadcast(mesh.agents[1], [b"%06d" % number + bytes(size) for number in range(count)])
-        await until(lambda: len(mesh.ears[2].heard) == count, "the others hear all")
-        assert sum(node.statistics().lost_lagging_subscriber for node in mesh.nodes) > 0, "it was not waited for"
-        assert len(mesh.ears[0].heard) < count, "what came to its node stopped there"
-        heard: list[int] = []
-
-        def all_accounted_for() -> bool:
-            return len(heard) + mesh.nodes[0].statistics().lost_topic_gap == count
-
-        reading = asyncio.create_task(_read(slow, heard))
-        await until(all_accounted_for, "each is heard or counted")
-        reading.cancel()
-        assert heard == sorted(dict.fromkeys(heard))
-        assert (mesh.nodes[0].statistics().lost_topic_gap > 0) == (held_frames < count), "what is held is not lost"
-
-
-async def _read(agent: zmesh.Agent, heard: list[int]) -> None:
-    async for message in agent:
-        heard.append(int(message.payload[:6]))

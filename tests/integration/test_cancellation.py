@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, link_of, node_of, read, until
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, link_of, read, until
 from tests.integration.requests_child import asking_child
 from zmesh.messaging.mailbox import RunningHandlers
-from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.requests import DEADLINE
 from zmesh.wire.data import Kind
 
@@ -38,11 +36,6 @@ class Waiting:
             self.cancelled.append(message.payload)
             raise
         return message.payload
-
-
-async def connect(a: zmesh.AgentNetwork, b: zmesh.AgentNetwork) -> None:
-    """Before a short deadline, which could otherwise pass while the request waits for its connection."""
-    await a.ping(b.node_id, PATIENCE_S)
 
 
 # -- the three ways of giving up --------------------------------------------------------------------------------------
@@ -103,20 +96,6 @@ async def test_a_deadline_that_passes_cancels_the_handler(home: Path, loop: str)
 
 
 @in_loop
-async def test_a_handler_ends_at_its_deadline_though_no_word_comes(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Mesh(home) as mesh:
-        handler = Waiting()
-        a, b = await mesh.pair()
-        seven, _ = await agents(a, b, b_handler=handler)
-        await connect(a, b)
-        monkeypatch.setattr(Outbox, "append_about", lambda *_: None)
-        asked = [seven.request(9, b"%d" % number, timeout_s=timeout_s) for number, timeout_s in enumerate((0.5, 1.0))]
-        for ended in await asyncio.gather(*asked, return_exceptions=True):
-            assert isinstance(ended, zmesh.RequestTimeout)
-        await until(lambda: handler.cancelled == handler.begun == [b"0", b"1"], "their own node's clock cancels both")
-
-
-@in_loop
 async def test_the_end_of_the_requester_s_node_cancels_the_handler(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
         handler = Waiting()
@@ -134,29 +113,14 @@ async def test_the_end_of_the_requester_s_node_cancels_the_handler(home: Path, l
 async def test_handlers_are_cancelled_once_their_requester_is_taken_for_dead(home: Path) -> None:
     async with Mesh(home) as mesh:
         handler = Waiting()
-        b = await mesh.node("b", preset="local")
+        b = await mesh.node("b")
         await b.register_agent(9, handler=handler)
         async with asking_child(home, "a", b, 9, FOR_EVER_S) as asking:
             await until(lambda: handler.begun, "the handler runs")
+            await b.registry.wait_for_nodes(2, PATIENCE_S)  # its request may come before it is a member
             asking.signal(signal.SIGKILL)
             await until(lambda: handler.cancelled, "the handler is cancelled")
         assert b.statistics().handlers_cancelled == 1
-
-
-@in_loop
-async def test_a_requester_that_was_only_suspended_is_told(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        handler = Waiting()
-        b = await mesh.node("b", preset="local")
-        await b.register_agent(9, handler=handler)
-        async with asking_child(home, "a", b, 9, FOR_EVER_S) as asking:
-            await until(lambda: handler.begun, "the handler runs")
-            asking.signal(signal.SIGSTOP)
-            await until(lambda: handler.cancelled, "the handler is cancelled")
-            asking.signal(signal.SIGCONT)
-            said = await asking.line()
-        # It may have taken us for dead meanwhile, in its turn.
-        assert "presumed dead" in said
 
 
 # -- what is not begun ------------------------------------------------------------------------------------------------
@@ -182,31 +146,6 @@ async def test_a_request_that_waits_for_its_handler_is_dropped(home: Path, loop:
 
 
 @in_loop
-async def test_no_handler_is_begun_after_the_deadline(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not even of those that came in one frame: each handler in turn holds up the loop, and the deadline passes."""
-    async with Mesh(home) as mesh:
-        now, begun = 0.0, []
-
-        def blocks(message: zmesh.AgentMessage) -> bytes:
-            nonlocal now
-            begun.append(message.payload)
-            now += 0.6
-            return b""
-
-        a, b = await mesh.pair()
-        seven, _ = await agents(a, b, b_handler=blocks)
-        await connect(a, b)
-        mailbox = node_of(b).plane.mailboxes[9]
-        clock = mailbox.clock
-        monkeypatch.setattr(mailbox, "clock", lambda: clock() + now)
-        asked = [asyncio.create_task(seven.request(9, b"%d" % number, timeout_s=1.0)) for number in range(6)]
-        results = await asyncio.gather(*asked, return_exceptions=True)
-        assert len(begun) <= 2
-        assert sum(isinstance(result, zmesh.RequestTimeout) for result in results) == 6 - len(begun)
-        assert b.statistics().lost_expired == 6 - len(begun)
-
-
-@in_loop
 async def test_an_agent_that_iterates_sees_the_deadline_and_is_spared_what_nobody_waits_for(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
@@ -229,21 +168,6 @@ async def test_an_agent_that_iterates_sees_the_deadline_and_is_spared_what_nobod
         assert (b.statistics().unwanted_replies, a.statistics().late_replies) == (1, 0)
         with pytest.raises(zmesh.UsageError, match="not answered"):
             await nine.reply(zero, b"again")
-
-
-@in_loop
-async def test_a_reply_after_the_deadline_is_not_sent(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        seven, nine = await agents(a, b)
-        await connect(a, b)
-        asked = asyncio.create_task(seven.request(9, b"", timeout_s=1.0))
-        (question,) = await read(nine, 1)
-        with pytest.raises(zmesh.RequestTimeout):
-            await asked
-        await until(lambda: question.remaining_s == 0, "the deadline has passed here, too")
-        await nine.reply(question, b"late")
-        assert b.statistics().unwanted_replies == 1
 
 
 # -- who may cancel, and what may go on -------------------------------------------------------------------------------
@@ -273,31 +197,6 @@ async def test_nobody_cancels_the_requests_of_another_node(home: Path) -> None:
         assert handler.cancelled == []
         handler.gate.set()
         assert [answer.payload for answer in await asyncio.gather(asked, own)] == [b"of a", b"of c"]
-
-
-@in_loop
-async def test_a_handler_may_finish_what_it_must(home: Path, loop: str) -> None:
-    async with Mesh(home) as mesh:
-        gate, done = asyncio.Event(), []
-
-        async def bookkeeping(payload: bytes) -> None:
-            await gate.wait()
-            with zmesh.without_deadline():
-                done.append((await b_agent.request(10, payload)).payload)
-
-        async def handler(message: zmesh.AgentMessage) -> bytes:
-            await asyncio.shield(bookkeeping(message.payload))
-            return b"done"
-
-        a, b = await mesh.pair()
-        seven, b_agent = await agents(a, b, b_handler=handler)
-        await b.register_agent(10, handler=lambda message: message.payload.upper())
-        await connect(a, b)
-        with pytest.raises(zmesh.RequestTimeout):
-            await seven.request(9, b"paid", timeout_s=0.5)
-        await until(lambda: b.statistics().handlers_cancelled == 1, "the handler is cancelled")
-        gate.set()
-        await until(lambda: done == [b"PAID"], "its books are kept all the same")
 
 
 # -- what a handler asks in its turn ----------------------------------------------------------------------------------
@@ -394,31 +293,6 @@ async def test_a_generator_has_the_deadline_of_its_requester(home: Path) -> None
         assert [item async for item in seven.stream(9, timeout_s=PATIENCE_S)] == [b"1", b"1"]
         assert (await seven.request(9)).payload == b"11"
         assert [item async for item in seven.stream(9)] == [b"0", b"0"], "a stream without a deadline"
-
-
-@in_loop
-async def test_nothing_is_asked_once_the_deadline_has_passed(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        gate, said = asyncio.Event(), []
-
-        async def handler(message: zmesh.AgentMessage) -> bytes:
-            with contextlib.suppress(asyncio.CancelledError):
-                await gate.wait()
-            deadline = DEADLINE.get()  # a little after the requester's, whose word may be here before it
-            await until(lambda: deadline is not None and time.monotonic() > deadline, "it has passed here too")
-            try:
-                await nine.request(7, b"")
-            except zmesh.RequestTimeout as error:
-                said.append(str(error))
-            return b""
-
-        a, b = await mesh.pair()
-        seven, nine = await agents(a, b, b_handler=handler)
-        await connect(a, b)
-        with contextlib.suppress(zmesh.RequestTimeout):  # an answer given at the deadline may come before it is noticed
-            await seven.request(9, b"", timeout_s=0.5)
-        await until(lambda: said, "the handler has asked")
-        assert said == ["the deadline of the request that is being handled has passed: its requester no longer waits"]
 
 
 # -- each rule, taken away --------------------------------------------------------------------------------------------

@@ -16,6 +16,8 @@ from tests.integration.etcds import administer
 from tests.integration.meshes import PATIENCE_S, config, in_loop, until
 from zmesh.discovery.addresses import Announcement, machine_id
 
+pytestmark = pytest.mark.system
+
 
 async def _enrol(home: Path) -> None:
     """Make two machines members of one mesh. At their next start both have other ports."""
@@ -29,10 +31,8 @@ async def _enrol(home: Path) -> None:
 @in_loop
 @pytest.mark.parametrize("make", [ConsulServer, EtcdServer], ids=["consul", "etcd"])
 async def test_two_nodes_that_know_a_catalog_find_each_other(
-    make: Callable[[Path], CatalogServer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    make: Callable[[Path], CatalogServer], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
-    monkeypatch.setattr("zmesh.discovery.catalogs.GOODBYE_S", PATIENCE_S)
     await _enrol(tmp_path)
     with make(tmp_path) as server:
         async with zmesh.AgentNetwork(config(tmp_path / "a", "a", discover=server.address)) as a:

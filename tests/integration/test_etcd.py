@@ -39,6 +39,7 @@ from zmesh.errors import (
 )
 from zmesh.state.etcd import EtcdStore
 
+pytestmark = pytest.mark.system
 ABSENT = Compare("k", CompareTarget.VERSION, Relation.EQUAL, 0)
 
 

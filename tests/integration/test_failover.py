@@ -51,7 +51,7 @@ async def asked(process: subprocess.Popen[bytes]) -> None:
 async def killed_in_flight(home: Path, *, idempotent: bool) -> tuple[list[int] | BaseException, zmesh.Statistics, int]:
     """What becomes of a request whose process is killed while its handler runs, with another agent there."""
     async with Mesh(home) as mesh:
-        workers, a = Workers(), await mesh.node("a", preset="local")
+        workers, a = Workers(), await mesh.node("a")
         async with worker_process(home, a, "hold") as process:
             await workers.add(a, FIRST + 1)
             await known(a, 2)

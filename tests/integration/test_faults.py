@@ -97,12 +97,13 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * 4096
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_receiver_that_is_stopped_for_ten_seconds(home: Path, tmp_path: Path) -> None:
     """It is taken for dead after 3 s, and is not: its session is kept, bounded by its credit, and goes on."""
     file, size, total = tmp_path / "numbers", 10_000, 2500
     async with Mesh(home) as mesh:
-        a = await mesh.node("a")
+        a = await mesh.node("a", preset="lan")
         seven = await a.register_agent(7)
         receipts: list[zmesh.Receipt] = []
 

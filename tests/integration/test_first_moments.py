@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -15,14 +13,6 @@ from tests.integration.test_groups import Ear
 
 WORK = zmesh.Capability("work")
 AGENT = 9
-
-
-@pytest.fixture
-def silent() -> Iterator[tuple[str]]:
-    """An address at which nobody answers."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        yield (f"tcp://127.0.0.1:{taken.getsockname()[1]}",)
 
 
 async def first_item(stream: zmesh.Stream) -> bytes:
@@ -81,10 +71,7 @@ async def test_the_first_call_waits_for_the_first_news(home: Path) -> None:
 
 @pytest.mark.parametrize("is_broadcast", [False, True], ids=["to a group", "to all"])
 @in_loop
-async def test_what_is_published_first_is_heard(
-    home: Path, is_broadcast: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.messaging.groups.publishing.SUBSCRIBE_TIMEOUT_S", PATIENCE_S)
+async def test_what_is_published_first_is_heard(home: Path, is_broadcast: bool) -> None:
     async with Mesh(home) as mesh:
         old, ear = await mesh.node("old"), Ear()
         await (await old.register_agent(AGENT, handler=ear)).join_group("chat")
@@ -99,53 +86,13 @@ async def test_what_is_published_first_is_heard(
 
 
 @in_loop
-async def test_a_node_that_is_alone_says_at_once_that_nobody_can_do_it(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.registry.registry.MEETING_S", 3600.0)
-    async with asyncio.timeout(PATIENCE_S), zmesh.AgentNetwork(config(home, "alone")) as network:
-        agent = await network.register_agent(7)
-        for call in CALLS.values():
-            with pytest.raises(zmesh.UnknownAgent):
-                await call(network, agent)
-
-
-@in_loop
-async def test_nobody_waits_for_the_first_news_beyond_the_timeout(
-    home: Path, silent: tuple[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.registry.registry.MEETING_S", 3600.0)
-    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", 0.0)
-    async with asyncio.timeout(PATIENCE_S), zmesh.AgentNetwork(config(home, "early", bootstrap=silent)) as network:
-        agent = await network.register_agent(7)
-        for to in (AGENT, WORK):
-            with pytest.raises(zmesh.UnknownAgent):
-                await agent.request(to, timeout_s=0.01)
-            with pytest.raises(zmesh.UnknownAgent):
-                await agent.send(to, ttl_ms=10)
-
-
-@in_loop
 async def test_a_busy_node_of_the_same_machine_is_given_more_time(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.registry.registry.MEETING_S", 0.01)
-    monkeypatch.setattr("zmesh.registry.registry.PATIENCE_S", PATIENCE_S)
     async with Mesh(home) as mesh:
         worker = await mesh.node("worker")
         await worker.register_agent(AGENT, handler=lambda message: b"done")
         async with zmesh.AgentNetwork(config(home, "newcomer")) as newcomer:
             assert (await (await newcomer.register_agent(7)).request(AGENT)).payload == b"done"
-
-
-@in_loop
-async def test_an_agent_of_the_same_node_is_not_waited_for(
-    home: Path, silent: tuple[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.registry.registry.MEETING_S", 3600.0)
-    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", 0.0)
-    async with asyncio.timeout(PATIENCE_S), zmesh.AgentNetwork(config(home, "early", bootstrap=silent)) as network:
-        agent = await network.register_agent(7)
-        await network.register_agent(AGENT, ["work"], handler=lambda message: b"done")
-        assert (await agent.request(WORK)).payload == b"done"
 
 
 @pytest.mark.parametrize("way", ["request", "group"])

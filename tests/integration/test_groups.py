@@ -8,15 +8,9 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, in_loop, node_of, read, until
-from zmesh.config import PRESETS, MembershipSettings, Preset
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, near_size, node_of, read, until
 
 MIB = 1024 * 1024
-
-
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
 
 
 class Ear:
@@ -262,7 +256,7 @@ async def test_a_message_to_everybody_keeps_what_its_user_has_chosen(
         message_id="alarm-7",
     )
     if is_wide:
-        monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=1)))
+        near_size(monkeypatch, 1)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         near, far = Ear(), Ear()

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, until
+from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import Capability, NodeStatus
 from zmesh import RegistryEventKind as Kind
 from zmesh.core.membership.messages import AgentRecord
@@ -19,11 +19,6 @@ from zmesh.registry.registry import AgentIndex
 
 OFTEN_S = 0.01
 WORK = Capability("work")
-
-
-@pytest.fixture(autouse=True)
-def _patient_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
 
 
 class Patient:

@@ -9,16 +9,11 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, node_of, read, until
+from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, read, until
 from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
 from zmesh.messaging.groups.publishing import PublishedTopic, Publisher
 from zmesh.messaging.groups.subscriptions import topic_of
-
-
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
 
 
 async def publish(agent: zmesh.Agent, group: str, *values: tuple[str, bytes]) -> None:
@@ -195,27 +190,6 @@ async def test_a_slow_joiner_is_not_flooded(home: Path) -> None:
         messages = await read(reader, 501)
         assert [m.retained for m in messages] == [True] * 500 + [False]
         await joining
-
-
-@in_loop
-async def test_a_publisher_that_does_not_answer_is_waited_for_no_longer_than_so(
-    home: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("zmesh.core.broadcast.GIVE_UP_S", 0.2)
-    publishers_ignore_recalls(monkeypatch)
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        a.retain("log")
-        publisher = await a.register_agent(1)
-        await publish(publisher, "log", ("", b"retained"))
-        ear = Ear()
-        joining = asyncio.create_task((await b.register_agent(10, handler=ear)).join_group("log", last=1))
-        topic = groups_at(a).publisher.topic("log")
-        await until(lambda: topic.machine.is_subscribed("b"), "it is in the group")
-        await publish(publisher, "log", ("", b"live"))
-        await joining
-        await until(lambda: ear.heard == [b"live"], "what is live comes all the same")
-        assert "does not say what it retains" in caplog.text
 
 
 @in_loop

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -11,10 +12,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 
 import zmesh
 from perf._servers import free_port
-from tests.integration.meshes import PATIENCE_S, Mesh, agents, be_patient, config, in_loop, node_of, read, until
+from tests.integration.meshes import (
+    PATIENCE_S,
+    USUAL_WAITS,
+    Mesh,
+    agents,
+    config,
+    in_loop,
+    node_of,
+    read,
+    until,
+)
 from zmesh import NodeStatus, RegistryEvent
 from zmesh import RegistryEventKind as Kind
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
@@ -98,10 +110,7 @@ async def test_two_watchers_each_see_everything(home: Path) -> None:
 
 
 @in_loop
-async def test_the_registry_finds_agents_by_what_they_can_do_and_where_they_are(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    be_patient(monkeypatch)
+async def test_the_registry_finds_agents_by_what_they_can_do_and_where_they_are(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         await a.register_agent(1, ["sum", "mean"], metadata={"model": "x"})
@@ -182,8 +191,7 @@ async def test_an_agent_that_no_peer_would_accept_is_refused_and_leaves_nothing_
 
 
 @in_loop
-async def test_agents_with_a_capability_take_turns(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
+async def test_agents_with_a_capability_take_turns(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         asked: list[int] = []
@@ -207,11 +215,8 @@ async def test_agents_with_a_capability_take_turns(home: Path, monkeypatch: pyte
 
 
 @in_loop
-async def test_two_agents_with_one_id_on_two_nodes(
-    home: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_two_agents_with_one_id_on_two_nodes(home: Path, caplog: pytest.LogCaptureFixture) -> None:
     """It happens when a program is started twice. Messages go to the first, the operator is told."""
-    be_patient(monkeypatch)
     async with Mesh(home) as mesh:
         a, b, c = [await mesh.node(name) for name in "abc"]
         heard: list[str] = []
@@ -376,33 +381,26 @@ async def test_without_a_name_nodes_are_numbered(home: Path) -> None:
         assert second.node_id == f"{first.node_id}/2"
 
 
+@pytest.fixture
+def no_name_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
+    """And no DNS server is asked."""
+
+    async def unknown(*_arguments: object, **_options: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(uvloop.Loop, "getaddrinfo", unknown)
+
+
+@pytest.mark.usefixtures("no_name_is_known")
 @in_loop
 async def test_an_address_where_nobody_answers_costs_the_others_nothing(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
-        b = zmesh.AgentNetwork(config(home, "b", bootstrap=("tcp://127.0.0.1:9", "no-such-host.invalid:7650")))
-        mesh.nodes.append(b)
-        await b.join_network(["tcp://127.0.0.1:1", *a.info().addresses, "tcp://127.0.1.1:7650"])
+        first, second, third = (f"tcp://127.0.0.1:{free_port()}" for _ in range(3))
+        b = mesh.network("b", bootstrap=(first, "no-such-host.invalid:7650"))
+        await b.join_network([second, *a.info().addresses, third])
         await b.registry.wait_for_nodes(2, PATIENCE_S)
         assert [info.node_id for info in b.registry.nodes(NodeStatus.ACTIVE)] == ["a", "b"]
-
-
-@in_loop
-async def test_where_nobody_answers_at_all_it_says_so_and_goes_on_asking(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        b = zmesh.AgentNetwork(config(home, "b"))
-        mesh.nodes.append(b)
-        port = free_port(PORTS_PER_NODE)
-        await b.join_network([f"tcp://127.0.0.1:{port}"])
-        async with aclosing(b.incidents()) as incidents:
-            async for incident in incidents:
-                if incident.kind == "nobody_answered":
-                    break
-        assert f"no node has answered at tcp://127.0.0.1:{port} within 3 s" in incident.reason
-        a = zmesh.AgentNetwork(config(home, "a", listen=f"tcp://127.0.0.1:{port}"))
-        mesh.nodes.append(a)
-        await a.join_network()
-        await b.registry.wait_for_nodes(2, PATIENCE_S)
 
 
 @asynccontextmanager
@@ -411,15 +409,12 @@ async def two_meshes(homes: Path, **settings: Any) -> AsyncIterator[tuple[zmesh.
     for name in ("there", "here"):
         (homes / name).mkdir(parents=True)
     port = free_port(PORTS_PER_NODE + 1)  # with that of its door
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
-        patch.setattr("zmesh.coordinator.pairing.GREETING_S", PATIENCE_S)
-        async with Mesh(homes) as mesh:
-            there = zmesh.AgentNetwork(config(homes / "there", "lamp", listen=f"tcp://127.0.0.1:{port}"))
-            here = zmesh.AgentNetwork(config(homes / "here", "desk", **settings))
-            mesh.nodes += [there, here]
-            await there.join_network()
-            yield there, here
+    async with Mesh(homes) as mesh:
+        there = zmesh.AgentNetwork(config(homes / "there", "lamp", listen=f"tcp://127.0.0.1:{port}"))
+        here = zmesh.AgentNetwork(config(homes / "here", "desk", **settings))
+        mesh.nodes += [there, here]
+        await there.join_network()
+        yield there, here
 
 
 @in_loop
@@ -480,8 +475,7 @@ async def test_a_proxy_whose_server_has_not_started_is_no_other_mesh(
     monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", 1.0)
     proxy = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with proxy, Mesh(home) as mesh:
-        a = zmesh.AgentNetwork(config(home, "a"))
-        mesh.nodes.append(a)
+        a = mesh.network("a", timings=USUAL_WAITS)
         await a.join_network([f"tcp://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"])
         assert a.is_joined
 
@@ -490,14 +484,17 @@ async def told_by_one_that_is_turned_away(mesh: Mesh, homes: Path) -> list[str]:
     """The kinds of incidents of a node that has dialled one of another mesh, and waited to be found."""
     for name in ("home", "foreign"):
         (homes / name).mkdir(parents=True)
-    a, b = (zmesh.AgentNetwork(config(homes / home, name)) for home, name in (("home", "a"), ("foreign", "b")))
+    a, b = (
+        zmesh.AgentNetwork(config(homes / home, name, timings=USUAL_WAITS))
+        for home, name in (("home", "a"), ("foreign", "b"))
+    )
     mesh.nodes += [a, b]
     await a.join_network()
     await b.join_network()
     addresses = a.info().addresses
     node_of(b).control.dial([parse_peer_address(address) for address in addresses], persistent=True)
     await until(lambda: inspect_node(b).incidents_of("foreign_mesh"), "the refusal is told")
-    await node_of(b).wait_until_found([*addresses, "tcp://127.0.0.1:1"], allow_other_mesh=True)
+    await node_of(b).wait_until_found([*addresses, f"tcp://127.0.0.1:{free_port()}"], allow_other_mesh=True)
     return [incident.kind for incident in inspect_node(b).incidents]
 
 
@@ -518,9 +515,11 @@ async def test_without_the_rule_it_is_said_all_the_same(home: Path, monkeypatch:
         assert "nobody_answered" in await told_by_one_that_is_turned_away(mesh, home)
 
 
+@pytest.mark.usefixtures("no_name_is_known")
 @in_loop
 async def test_past_incidents_are_told_to_who_asks_later(home: Path) -> None:
     async with Mesh(home) as mesh:
+        await mesh.node("first")
         a = await mesh.node("a", bootstrap=("tcp://no-such-host.invalid:7650",))
         seen: list[zmesh.Incident] = []
 

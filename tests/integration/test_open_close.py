@@ -11,6 +11,7 @@ import signal
 import socket
 import threading
 from collections import Counter
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -125,9 +126,8 @@ async def test_joins_and_leaves_at_the_same_time_do_no_harm(home: Path, loop: st
 
 
 @in_loop
-async def test_joining_that_is_cancelled_leaves_nothing_open(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_joining_that_is_cancelled_leaves_nothing_open(home: Path) -> None:
     """Cancelled at every moment that tells one step of joining from the next, and while it waits for an answer."""
-    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
     unanswered = config(home, "a", bootstrap=(f"tcp://127.0.0.1:{free_port()}",))
     for turns in range(0, 120, 3):
         network = zmesh.AgentNetwork(unanswered)
@@ -170,9 +170,12 @@ async def test_leaving_that_is_cancelled_closes_everything_all_the_same(home: Pa
 
 @in_loop
 async def test_nodes_that_name_only_a_host_find_free_ports(home: Path) -> None:
-    async with Mesh(home) as mesh:
+    """They are of two meshes, so that neither dials those ports, where a user's node may listen."""
+    async with AsyncExitStack() as stack:
         for name in "ab":
-            node = await mesh.node(name, listen="tcp://127.0.0.1")
+            node = await stack.enter_async_context(
+                zmesh.AgentNetwork(config(home / name, name, listen="tcp://127.0.0.1"))
+            )
             assert node.info().addresses[0].startswith("tcp://127.0.0.1:")
 
 

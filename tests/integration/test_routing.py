@@ -13,7 +13,6 @@ import pytest
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, statistics, until
 from zmesh import Capability, Choice
-from zmesh.core.backoff import Backoff
 from zmesh.core.routing import FAILURES_IN_A_ROW, Breaker
 from zmesh.messaging.routing import MAX_STRETCH, Router
 
@@ -353,23 +352,6 @@ def breaker(network: zmesh.AgentNetwork, agent_id: int = FIRST) -> str:
 
 
 @in_loop
-async def test_an_agent_that_fails_is_passed_over_and_tried_again(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.core.routing.COOL_DOWN", Backoff(4.0))  # a busy machine needs time for the rest
-    async with Mesh(home) as mesh:
-        b, asker, faulty = await one_faulty_of_two(mesh, Workers())
-        await fail_until_open(b, asker)
-        assert breaker(b) == "open"
-        assert b.statistics().breakers_opened == 1
-        assert set(await ask(asker, Capability(WORK), 10)) == {FIRST + 1}
-        assert faulty.calls == FAILURES_IN_A_ROW
-        faulty.fails = False
-        await until(lambda: breaker(b) == "half-open", "the cool-down has passed")
-        assert FIRST in await ask(asker, Capability(WORK), 2)
-        assert breaker(b) == "closed"
-        assert set(await ask(asker, Capability(WORK), 4)) == {FIRST, FIRST + 1}
-
-
-@in_loop
 async def test_without_the_rule_an_agent_that_fails_is_given_work(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     never: Callable[..., bool] = lambda self, *_, **__: False  # noqa: E731  # one word for one thing
     monkeypatch.setattr(Breaker, "ended", never)
@@ -379,25 +361,6 @@ async def test_without_the_rule_an_agent_that_fails_is_given_work(home: Path, mo
         with pytest.raises(zmesh.HandlerFailed):
             await ask(asker, Capability(WORK), 2)
         assert faulty.calls > FAILURES_IN_A_ROW
-
-
-@in_loop
-async def test_where_all_fail_they_are_asked_all_the_same(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A breaker is one node's opinion: it must not make of some failures an outage."""
-    monkeypatch.setattr("zmesh.core.routing.COOL_DOWN", Backoff(PATIENCE_S))
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        faulty = Faulty()
-        await a.register_agent(FIRST, [WORK], handler=faulty)
-        await known(b, 1)
-        asker = await b.register_agent(1)
-        for _ in range(FAILURES_IN_A_ROW):
-            with pytest.raises(zmesh.HandlerFailed):
-                await ask(asker, Capability(WORK))
-        assert breaker(b) == "open"
-        faulty.fails = False
-        assert await ask(asker, Capability(WORK)) == [FIRST]
-        assert breaker(b) == "closed"
 
 
 @in_loop

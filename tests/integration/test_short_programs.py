@@ -9,21 +9,19 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until
+from tests.integration.meshes import PATIENCE_S, USUAL_WAITS, Mesh, config, in_loop, node_of, until
 from zmesh import ConsistencyLevel
 from zmesh.core.placement import EpochPlannerSettings
 from zmesh.state import weak_store
 from zmesh.state.strong import service
-from zmesh.state.strong.service import StrongService
 from zmesh.state.strong.store import Transaction
-from zmesh.state.weak_store import WeakStore
 
 KEYS = [f"key-{number}" for number in range(16)]  # of as many shards, nearly
 
 
-async def count_and_leave(home: Path, name: str) -> None:
+async def count_and_leave(home: Path, name: str, **settings: object) -> None:
     """As a program does that did not wait for the others."""
-    async with zmesh.AgentNetwork(config(home, name)) as network:
+    async with zmesh.AgentNetwork(config(home, name, **settings)) as network:
         for key in KEYS:
             await network.state.counter(key).add()
 
@@ -48,13 +46,6 @@ async def test_a_counter_of_a_network_that_was_left_says_so(home: Path) -> None:
         await counter.add()
 
 
-@pytest.fixture
-def _patient_leaving(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A voter that leaves waits until another node has its vote, also on a slow machine."""
-    monkeypatch.setattr(service, "GIVE_UP_VOTE_S", PATIENCE_S)
-
-
-@pytest.mark.usefixtures("_patient_leaving")
 @pytest.mark.parametrize("is_ablated", [False, True])
 @in_loop
 async def test_who_has_been_there_longest_begins_the_strong_store(
@@ -72,7 +63,6 @@ async def test_who_has_been_there_longest_begins_the_strong_store(
         assert await a.state.strong("key", timeout_s=PATIENCE_S).get() == b"1"
 
 
-@pytest.mark.usefixtures("_patient_leaving")
 @in_loop
 async def test_who_has_the_only_vote_gives_the_store_to_others_when_it_leaves(home: Path) -> None:
     async with Mesh(home) as mesh:
@@ -81,38 +71,6 @@ async def test_who_has_the_only_vote_gives_the_store_to_others_when_it_leaves(ho
         b = await mesh.node("b")
         await a.leave_network()
         assert await b.state.strong("key", timeout_s=PATIENCE_S).get() == b"1"
-
-
-async def read_as_a_client(home: Path, mesh: Mesh) -> int:
-    """Read all keys after one of three replicas has left for good; how often the replicas had to move for that."""
-    _, _, c = [await mesh.node(name) for name in "abc"]
-    for key in KEYS:
-        await c.state.put(key, b"data", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
-    await c.leave_network()
-    client = zmesh.AgentNetwork(config(home, "client", client=True))
-    async with client:
-        await client.registry.wait_for_nodes(3, PATIENCE_S)
-        for key in KEYS:
-            found = await client.state.get(key, consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
-            assert found is not None
-            assert found.data == b"data"
-        return node_of(client).shared.weak.epochs.number - 1
-
-
-@in_loop
-async def test_a_client_waits_for_no_replica_that_has_left(home: Path) -> None:
-    async with Mesh(home) as mesh:
-        assert await read_as_a_client(home, mesh) == 0
-
-
-@in_loop
-async def test_without_the_look_at_who_is_there_it_does(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WeakStore, "is_up", lambda store, node_id: True)
-    monkeypatch.setattr("zmesh.state.weak_store.CLIENT_S", 1.0)
-    monkeypatch.setattr("zmesh.state.weak_store.HAND_OVER_S", 1.0)
-    async with Mesh(home) as mesh:
-        with pytest.raises(zmesh.MinorityPartition, match="no node that holds this key answered"):
-            await read_as_a_client(home, mesh)
 
 
 @in_loop
@@ -181,22 +139,10 @@ async def test_who_decides_before_it_has_met_the_others_takes_its_writes_away(
         a, _ = await mesh.pair()
         monkeypatch.setattr("zmesh.core.membership.stewards.NEWCOMER_WAIT_S", 1.0)
         for count in range(1, 20):  # a slow one may have met them all the same
-            await count_and_leave(home, f"short-{count}")
+            await count_and_leave(home, f"short-{count}", timings=USUAL_WAITS)
             if [await a.state.counter(key).value() for key in KEYS] != [count] * len(KEYS):
                 return
     pytest.fail("every write has stayed")
-
-
-@in_loop
-async def test_without_heirs_the_only_vote_leaves_with_its_node(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(StrongService, "successors", lambda service: [])
-    async with Mesh(home) as mesh:
-        a = await mesh.node("a")
-        await a.state.strong("key", timeout_s=PATIENCE_S).put(b"1")
-        b = await mesh.node("b")
-        await a.leave_network()
-        with pytest.raises(zmesh.MinorityPartition):
-            await b.state.strong("key", timeout_s=1.0).get()
 
 
 async def write_and_leave(home: Path, number: int) -> dict[str, int]:

@@ -61,7 +61,7 @@ async def until_it_sends_no_heartbeats(network: zmesh.AgentNetwork, other: zmesh
 @in_loop
 async def test_who_talks_lives_though_no_heartbeat_comes(home: Path) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(preset="lan")
         seven, nine = await agents(a, b, handler=lambda message: None, b_handler=lambda message: None)
         async with talking(nine, seven):
             received = await until_it_sends_no_heartbeats(b, a)
@@ -82,7 +82,7 @@ async def test_who_talks_lives_though_no_heartbeat_comes(home: Path) -> None:
 async def test_without_the_signs_it_would_be_suspected(home: Path) -> None:
     """The check above can fail. And what the data plane notes is here, since nobody takes it."""
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(preset="lan")
         seven, nine = await agents(a, b, handler=lambda message: None, b_handler=lambda message: None)
         members = members_of(a)
         plane_state, members.plane_state = members.plane_state, SharedPlaneState()

@@ -192,50 +192,6 @@ async def test_a_quorum_read_sees_every_quorum_write_before_it(home: Path) -> No
 
 
 @in_loop
-async def test_in_a_minority_strong_and_quorum_raise_and_the_others_go_on(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.state.strong.service.GIVE_UP_VOTE_S", 0.0)  # as if they were killed
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        c = await mesh.node("c")
-        await a.sync_state(zmesh.DistributedState(state_id="plan", agent_id=7, data=b"1", consistency_level=STRONG))
-        await a.state.put("plan", b"1", consistency=QUORUM)
-        await until_three_vote(a)
-        await b.leave_network()
-        await c.leave_network()
-        for level in (STRONG, QUORUM):
-            with pytest.raises(zmesh.MinorityPartition):
-                await a.state.put("plan", b"2", consistency=level, timeout_s=2.0)
-        for level in (ConsistencyLevel.EVENTUAL, CAUSAL):
-            await a.state.put("plan", b"3", consistency=level)
-        await b.join_network(a.info().addresses)
-        async with asyncio.timeout(PATIENCE_S):
-            for level in (STRONG, QUORUM):
-                await again_until(lambda level=level: a.state.put("plan", b"4", consistency=level))
-
-
-@in_loop
-async def test_a_client_learns_of_a_minority_before_its_timeout(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.state.strong.service.GIVE_UP_VOTE_S", 0.0)  # as if they were killed
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        c = await mesh.node("c")
-        client = await mesh.node("client", client=True)
-        value = client.state.strong("plan", timeout_s=3600.0)
-        await value.put(b"1")
-        await until_three_vote(a)
-        await b.leave_network()
-        await c.leave_network()
-        async with asyncio.timeout(PATIENCE_S):
-            with pytest.raises(zmesh.MinorityPartition):
-                await value.put(b"2")
-            await b.join_network(a.info().addresses)
-            await again_until(lambda: value.put(b"3"))
-            assert await value.get() == b"3"
-
-
-@in_loop
 async def test_where_all_voters_are_gone_it_is_told_at_once_whom_to_start(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

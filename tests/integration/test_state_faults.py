@@ -317,6 +317,7 @@ async def test_a_node_whose_disk_was_set_back_gets_its_writes_back_and_loses_no_
 # -- a disk that is full -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 @in_loop
 async def test_a_member_whose_disk_is_full_has_no_vote_until_there_is_space(home: Path) -> None:
     async with Mesh(home) as founders:
@@ -339,6 +340,7 @@ async def test_a_member_whose_disk_is_full_has_no_vote_until_there_is_space(home
             await b.leave_network()
 
 
+@pytest.mark.system
 @in_loop
 async def test_who_waits_for_a_disk_that_is_full_is_told_so(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Mesh(home) as mesh:

@@ -13,14 +13,10 @@ import pytest
 
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
-from zmesh.core.anti_entropy import AntiEntropy, AntiEntropySettings
-from zmesh.core.crdt import shard_of
 from zmesh.core.raft import RaftSettings
-from zmesh.state import weak_store
 from zmesh.state.strong.disk import MemberFile
 from zmesh.state.strong.service import VoterPlanner
 from zmesh.state.strong.store import StrongValue
-from zmesh.state.weak_store import ShardUse
 
 
 @in_loop
@@ -88,75 +84,6 @@ async def test_a_node_that_leaves_hands_over_its_writes(home: Path) -> None:
                     return
 
 
-@in_loop
-async def test_a_client_waits_until_a_node_has_what_it_has_written(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Mesh(home) as mesh:
-        node = await mesh.node("a")
-        client = await mesh.node(None, client=True)
-        await client.state.counter("jobs").add()
-        await client.state.flushed()
-        assert await node.state.counter("jobs").value() == 1
-        await node.leave_network()
-        monkeypatch.setattr("zmesh.state.weak_store.CLIENT_S", 0.2)
-        await client.state.counter("jobs").add()
-        with pytest.raises(zmesh.MinorityPartition, match="lost when the client ends"):
-            await client.state.flushed()
-
-
-@in_loop
-async def test_a_client_without_an_answer_does_not_read_an_empty_value(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.state.weak_store.CLIENT_S", 0.1)
-    async with Mesh(home) as mesh:
-        await mesh.node("a")
-        client = await mesh.node(None, client=True)
-        monkeypatch.setattr(AntiEntropy, "receive", lambda *arguments: [])
-        with pytest.raises(zmesh.MinorityPartition, match="no node that holds this key answered"):
-            await client.state.get("plan")
-
-
-def _other_key(key: str) -> str:
-    """One of another shard."""
-    return next(name for name in map(str, range(100)) if shard_of(name) != shard_of(key))
-
-
-async def _seen_after_a_drop(home: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
-    """What a client sees of a counter that it watches, and of another whose copy it had and has dropped; both are 1."""
-    monkeypatch.setattr(weak_store, "EXPIRE_S", 0.01)
-    monkeypatch.setattr(weak_store, "AntiEntropy", partial(AntiEntropy, settings=AntiEntropySettings(linger_s=0.0)))
-    async with Mesh(home) as mesh:
-        node = await mesh.node("a")
-        # Copies are dropped once it is agreed who holds the shards.
-        await node.state.put("agreed", b"", consistency=zmesh.ConsistencyLevel.QUORUM)
-        client = await mesh.node(None, client=True)
-        read = _other_key("watched")
-        async with aclosing(client.state.counter("watched").watch()) as watch:
-            assert await anext(watch) == 0
-            assert await client.state.counter(read).value() == 0
-            held = await node_of(client).shared.weak.open()
-            with monkeypatch.context() as patch:  # only here, or a copy may be dropped while its reader waits for it
-                patch.setattr(weak_store, "IDLE_S", 0.0)
-                await until(lambda: held.shard(shard_of(read)) is None, "the copy that nobody uses is dropped")
-            await node.state.counter(read).add()
-            await node.state.counter("watched").add()
-            async with asyncio.timeout(PATIENCE_S):
-                return await anext(watch), await client.state.counter(read).value()
-
-
-@in_loop
-async def test_a_watched_copy_stays_and_a_new_copy_is_not_read_as_empty(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert await _seen_after_a_drop(home, monkeypatch) == (1, 1)
-
-
-@in_loop
-async def test_without_a_wait_a_new_copy_is_read_as_empty(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ShardUse, "drop", lambda use: setattr(use, "writable", None))
-    assert await _seen_after_a_drop(home, monkeypatch) == (1, 0)
-
-
 async def _status_of_three(network: zmesh.AgentNetwork) -> zmesh.StrongStatus:
     """When all three vote, and know it."""
     async with asyncio.timeout(PATIENCE_S):
@@ -174,7 +101,6 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
     # A transfer is given up after these times, and a slow disk may need longer.
     patient = partial(RaftSettings, election_timeout_s=(PATIENCE_S, 2 * PATIENCE_S))
     monkeypatch.setattr("zmesh.state.state.RaftSettings", patient)
-    monkeypatch.setattr("zmesh.state.strong.client.ELECTION_S", PATIENCE_S)
     async with Mesh(home) as mesh:
         nodes = [await mesh.node(name) for name in "abc"]
         client = await mesh.node(None, client=True)

@@ -363,7 +363,7 @@ async def test_a_connection_that_breaks_costs_a_stream_nothing(home: Path) -> No
 async def test_a_stream_goes_on_where_its_node_was_killed(home: Path, kind: str) -> None:
     """With what had come; a handler that cannot do so is not run, and its consumer is told how many items came."""
     async with Mesh(home) as mesh:
-        a = await mesh.node("a", preset="local")
+        a = await mesh.node("a")
         seven = await a.register_agent(7)
         async with contextlib.AsyncExitStack() as stack:
             child = await stack.enter_async_context(producing_child(home, "b", a, kind))
@@ -388,7 +388,7 @@ async def test_a_stream_goes_on_where_its_node_was_killed(home: Path, kind: str)
 @in_loop
 async def test_without_resuming_it_is_told_how_many_items_came(home: Path) -> None:
     async with Mesh(home) as mesh:
-        a = await mesh.node("a", preset="local")
+        a = await mesh.node("a")
         seven = await a.register_agent(7)
         async with producing_child(home, "b", a, "resumable") as child:
             came = 0
@@ -409,7 +409,7 @@ async def test_without_resuming_it_is_told_how_many_items_came(home: Path) -> No
 async def test_without_the_offset_items_come_twice(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation of resuming: the handler begins at the beginning."""
     async with Mesh(home) as mesh:
-        a = await mesh.node("a", preset="local")
+        a = await mesh.node("a")
         seven = await a.register_agent(7)
         async with contextlib.AsyncExitStack() as stack:
             child = await stack.enter_async_context(producing_child(home, "b", a, "forgets the offset"))

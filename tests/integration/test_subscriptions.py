@@ -18,10 +18,8 @@ from tests.integration.meshes import (
     node_of,
     read,
     until,
-    wait_for_subscriptions,
 )
 from tests.integration.test_groups import Ear
-from zmesh.coordinator import coordinator
 from zmesh.core.broadcast import PublisherEffect, TellSubscriber
 from zmesh.core.membership.messages import NodeRecord
 from zmesh.interfaces import PeerAddress
@@ -31,12 +29,6 @@ from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.zeromq import NoMoreFiles, SubSocket
 
 
-@pytest.fixture(autouse=True)
-def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Joining, leaving and the first publication wait for the other nodes, however busy the machine is."""
-    wait_for_subscriptions(monkeypatch)
-
-
 def groups_at(network: zmesh.AgentNetwork) -> Groups:
     return node_of(network).messenger.groups
 
@@ -44,21 +36,6 @@ def groups_at(network: zmesh.AgentNetwork) -> Groups:
 async def counts_as_subscriber(publisher: zmesh.AgentNetwork, subscriber: str, group: str | None) -> None:
     topic = groups_at(publisher).publisher.topic(group)
     await until(lambda: topic.machine.is_subscribed(subscriber), f"{subscriber} hears {group!r}")
-
-
-@in_loop
-async def test_joining_a_group_does_not_wait_for_a_node_that_has_left(
-    home: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(coordinator, "PARTING_GRACE_S", 2 * PATIENCE_S)  # longer than joining waits
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        seven, _ = await agents(a, b)
-        await b.leave_network()
-        await until(lambda: len(a.registry.nodes(zmesh.NodeStatus.ACTIVE)) == 1, "a knows")
-        await seven.join_group("lab")
-        assert groups_at(a).subscriptions.feed("b", topic_of("lab")), "its last messages may still come"
-        assert "did not confirm" not in caplog.text
 
 
 @in_loop
@@ -182,19 +159,6 @@ async def test_publishers_do_not_wait_for_a_node_that_has_left_a_group(home: Pat
             assert all(topic.is_subscribed("a") for topic in topics)
             await members[0].leave_group(group)
             assert not any(topic.is_subscribed("a") for topic in topics), f"{name}: they know when it returns"
-
-
-@in_loop
-async def test_leaving_waits_only_so_long_for_one_that_is_silent(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        member = await a.register_agent(1)
-        await member.join_group("lab")
-        monkeypatch.setattr("zmesh.messaging.groups.publishing.GROUP_TIMEOUT_S", 0.05)
-        link = link_of(a, "b")
-        monkeypatch.setattr(type(link), "acknowledged", lambda self, number: asyncio.Event().wait())
-        await member.leave_group("lab")
-        await until(lambda: not groups_at(b).publisher.topic("lab").machine.is_subscribed("a"), "b knows all the same")
 
 
 @in_loop

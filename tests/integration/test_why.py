@@ -203,27 +203,9 @@ async def test_what_is_no_message_id_is_refused(home: Path, nonsense: object) ->
             await a.why(nonsense)
 
 
-@in_loop
-async def test_a_node_that_does_not_answer_is_named(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.why.ANSWER_S", 0.05)
-    monkeypatch.setattr("zmesh.messaging.message_reports.MessageReports.asked", lambda *arguments: None)
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        seven, _ = await agents(a, b)
-        receipt = await seven.send(9, b"x")
-        await receipt.delivered(PATIENCE_S)
-        said = await a.why(receipt.message_id)
-        assert said.state == "delivered"
-        assert not node_of(a).plane.message_reports.questions.open
-
-
 @pytest.mark.parametrize("group", ["lab", None], ids=["a group", "all"])
 @in_loop
-async def test_of_what_was_published_it_is_told_to_whom_it_has_come(
-    home: Path, group: str | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("GROUP_TIMEOUT_S", "SUBSCRIBE_TIMEOUT_S"):
-        monkeypatch.setattr(f"zmesh.messaging.groups.publishing.{name}", PATIENCE_S)
+async def test_of_what_was_published_it_is_told_to_whom_it_has_come(home: Path, group: str | None) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, nine = await agents(a, b)

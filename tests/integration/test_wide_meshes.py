@@ -11,19 +11,25 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until, wait_for_subscriptions
+from tests.integration.meshes import (
+    PATIENCE_S,
+    USUAL_WAITS,
+    Mesh,
+    in_loop,
+    near_size,
+    node_of,
+    until,
+)
 from tests.integration.test_groups import Ear
 from zmesh import node as node_module
-from zmesh.config import PRESETS, MembershipSettings, Preset, Timings
 from zmesh.control.thread import ControlPlane
 from zmesh.core.broadcast import PublisherEffect
 from zmesh.core.membership import view
 from zmesh.core.membership.messages import NodeRecord
 from zmesh.interfaces import PeerAddress
-from zmesh.messaging.groups import publishing as groups
-from zmesh.messaging.groups import subscriptions
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.publishing import Groups, PublishedTopic, Publisher
 from zmesh.messaging.groups.subscriptions import topic_of
@@ -33,17 +39,6 @@ from zmesh.testing import inspect_node
 NODES = 8
 NOBODY = "127.0.0.9"  # no node listens there
 STATED = (NOBODY, "127.0.0.1")
-
-
-def near_size(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
-    monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=size)))
-
-
-@pytest.fixture(autouse=True)
-def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Views are made seconds apart while a mesh grows."""
-    monkeypatch.setattr(groups, "FIRST_TIMEOUT_S", PATIENCE_S)
-    wait_for_subscriptions(monkeypatch)
 
 
 @pytest.fixture
@@ -84,8 +79,7 @@ class WideMesh(Mesh):
         """Start more nodes, up to ``count``; returns when all see all."""
         first = len(self.nodes)
         for number in range(first, count):
-            network = zmesh.AgentNetwork(config(self.home, f"n{number}", advertise=STATED, **settings))
-            self.nodes.append(network)
+            self.network(f"n{number}", advertise=STATED, **settings)
         if first == 0:
             await self.nodes[0].join_network()
         seed = self.nodes[0].info().addresses
@@ -188,7 +182,7 @@ async def test_what_waits_for_a_way_that_nobody_finds_is_reported(home: Path, mo
     monkeypatch.setattr(ControlPlane, "find", lambda plane, node_id: asked.append(node_id))  # and nothing comes of it
     set_peer = LinkTable.set_peer
     monkeypatch.setattr(LinkTable, "set_peer", lambda links, name, start, address: set_peer(links, name, start, None))
-    async with wide_mesh(home, 3, timings=Timings(resume_window_s=1.0)) as mesh:
+    async with wide_mesh(home, 3, timings=replace(USUAL_WAITS, resume_window_s=1.0)) as mesh:
         receipt = await mesh.agents[1].send(2, b"lost")
         with pytest.raises(zmesh.RequestTimeout):
             await mesh.agents[1].request(2, b"?", timeout_s=0.2)
@@ -272,7 +266,6 @@ async def test_a_group_hears_the_first_message_of_a_node_that_has_never_publishe
 async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscriptions, "GROUPS_FIRST_S", PATIENCE_S)
     async with wide_mesh(home, 3) as mesh:
         await mesh.agents[1].join_group("lab")
         publisher = node_of(mesh.nodes[2]).messenger.groups.publisher

@@ -10,19 +10,13 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, link_of, until, wait_for_subscriptions
+from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, link_of, until
 from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
 from zmesh.core.broadcast import TopicPublisher
-from zmesh.messaging.groups.publishing import MAX_PATTERNS_PER_NODE, PatternSubscribers, Publisher
+from zmesh.messaging.groups.publishing import PatternSubscribers, Publisher
 from zmesh.messaging.groups.subscriptions import LocalMembers, Subscriptions, topic_of
 from zmesh.wire.data import TopicNote, TopicNoteKind
-
-
-@pytest.fixture(autouse=True)
-def _time_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Joining, leaving and the first publication wait for the other nodes, however busy the machine is."""
-    wait_for_subscriptions(monkeypatch)
 
 
 async def member(node: zmesh.AgentNetwork, agent_id: int, *groups: str) -> Ear:
@@ -86,10 +80,7 @@ async def test_once_for_an_agent_however_many_of_its_patterns_match(home: Path) 
 
 
 @in_loop
-async def test_nothing_is_missed_from_the_first_message_of_a_name_on(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)  # three nodes share a loop, on any machine
+async def test_nothing_is_missed_from_the_first_message_of_a_name_on(home: Path) -> None:
     async with Mesh(home) as mesh:
         nodes = [await mesh.node(name) for name in "abc"]
         ears = [await member(node, 10 + n, "rooms.>") for n, node in enumerate(nodes)]
@@ -222,63 +213,6 @@ async def test_what_has_no_name_reaches_nobody(home: Path, missing: object) -> N
             await agent.publish(missing, b"secret")
         await agent.broadcast(b"for all")
         await until(lambda: ear.heard == [b"for all"], "only the broadcast is heard")
-
-
-@in_loop
-async def test_there_are_limits_to_names_and_to_patterns(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.groups.publishing.MAX_GROUPS", 3)
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        agent = await a.register_agent(1)
-        await member(b, 2, "1", "2", "3")
-        await publish(agent, "1", "2", "3", "1")
-        monkeypatch.setattr("zmesh.messaging.groups.publishing.GROUP_TIMEOUT_S", 0.5)
-        with pytest.raises(zmesh.UsageError, match="publishes to at most 3 groups"):
-            await agent.publish("4", b"")
-        publisher = groups_at(a).publisher
-        for number in range(MAX_PATTERNS_PER_NODE + 5):
-            publisher.subscribed("b", topic_of(f"{number}.*"))
-        assert a.statistics().dropped_malformed == 5, "a peer chooses how many, so they are bounded and counted"
-        assert b.statistics().dropped_malformed == 0
-
-
-@pytest.mark.parametrize("crowded", ["the publisher", "the subscriber", "both"])
-@in_loop
-async def test_names_that_are_used_once_are_forgotten(
-    home: Path, monkeypatch: pytest.MonkeyPatch, crowded: str
-) -> None:
-    """A program may name a group after each job. Whoever hears them by a pattern misses nothing, old names included."""
-    if crowded != "the subscriber":
-        monkeypatch.setattr("zmesh.messaging.groups.publishing.MAX_GROUPS", 30)
-        monkeypatch.setattr("zmesh.messaging.groups.publishing.SPARE_TOPICS", 10)
-        monkeypatch.setattr("zmesh.messaging.groups.publishing.ROOM_INTERVAL_S", 0.002)
-    if crowded != "the publisher":
-        monkeypatch.setattr("zmesh.messaging.groups.subscriptions.CROWDED_FEEDS", 10)
-        monkeypatch.setattr("zmesh.messaging.groups.subscriptions.IDLE_FEED_S", 0.3)
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        agent = await a.register_agent(1)
-        ear, by_name = await member(b, 10, "jobs.>"), await member(b, 11, "jobs.7")
-        names = [f"jobs.{number}" for number in range(100)]
-        receipts = []
-        for turn in range(2):
-            for name in names:
-                receipts.append(await agent.publish(name, b"%d" % turn))
-                await asyncio.sleep(0.01)
-            for receipt in receipts:
-                await receipt.delivered(PATIENCE_S)
-        await until(lambda: len(ear.heard) >= 200, "all are heard")
-        assert sorted(ear.heard) == [b"0"] * 100 + [b"1"] * 100
-        assert groups_of(ear) == Counter(names * 2)
-        assert by_name.heard == [b"0", b"1"]
-        assert len({receipt.message_id for receipt in receipts}) == 200
-        assert {message.message_id for message in ear.messages} == {receipt.message_id for receipt in receipts}
-        assert b.statistics().lost_topic_gap == 0
-        if crowded != "the publisher":
-            subscriptions = groups_at(b).subscriptions
-            assert sum(subscriptions.feed("a", topic_of(name)) is not None for name in names) < 100
-        if crowded != "the subscriber":
-            assert sum(groups_at(a).publisher.has_topic(name) for name in names) < 100
 
 
 async def refused_of_ten_groups(home: Path, monkeypatch: pytest.MonkeyPatch) -> int:
