@@ -18,7 +18,10 @@ INTRODUCTION, CONTROL, DATA, PUBLISH = range(PORTS)
 
 
 class Proxy:
-    """In front of one node, which is started with its ``settings``; ``number`` tells the nodes of a test apart."""
+    """In front of one node, which is started with its ``settings``; ``number`` tells the nodes of a test apart.
+
+    Enter it before the mesh: a node that leaves waits for acknowledgements, which come through it.
+    """
 
     def __init__(self, number: int) -> None:
         self._shown, self._hidden = f"127.0.2.{number}", f"127.0.1.{number}"

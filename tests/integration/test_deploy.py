@@ -37,6 +37,7 @@ POLL_S = 0.1
 # -- systemd -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is missing (Debian: apt-get install systemd)")
@@ -48,7 +49,7 @@ def test_systemd_understands_the_unit(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("is_abstract", [False, True])
+@pytest.mark.parametrize("is_abstract", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_node_tells_systemd_when_it_is_ready(tmp_path: Path, is_abstract: bool) -> None:
     name = f"@zmesh-{tmp_path.name}" if is_abstract else str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
@@ -62,6 +63,8 @@ def test_a_node_tells_systemd_when_it_is_ready(tmp_path: Path, is_abstract: bool
 # -- Docker ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.computes
+@pytest.mark.slow
 def test_the_image_gets_all_that_the_package_is_made_of(tmp_path: Path) -> None:
     for line in re.findall(r"^COPY (.*)$", DOCKERFILE, re.MULTILINE):
         *sources, target = line.split()

@@ -57,21 +57,10 @@ def three(tmp_path: Path) -> Iterator[Etcd]:
         yield cluster
 
 
-@pytest.fixture
-def sent_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A request is not repeated because etcd is slow."""
-    monkeypatch.setattr(module, "ATTEMPT_S", PATIENCE_S)
-
-
-@pytest.fixture
-def slow_elections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Requests wait for a new leader, however long its election takes."""
-    monkeypatch.setattr(module, "ELECTION_S", PATIENCE_S)
-
-
 @asynccontextmanager
-async def store(address: str, mesh_id: str) -> AsyncIterator[EtcdStore]:
-    made = EtcdStore(parse_etcd_address(address), mesh_id, asyncio.get_running_loop().time)
+async def store(address: str, mesh_id: str, least_wait_s: float = 0.0) -> AsyncIterator[EtcdStore]:
+    """With ``least_wait_s``, no request is repeated because etcd is slow, or fails because an election is."""
+    made = EtcdStore(parse_etcd_address(address), mesh_id, asyncio.get_running_loop().time, least_wait_s)
     try:
         yield made
     finally:
@@ -82,10 +71,9 @@ def put(key: str, value: bytes = b"", lease: int = 0) -> Txn:
     return Txn((), (Put(key, value, lease),))
 
 
-@pytest.mark.usefixtures("sent_once")
 @in_loop
 async def test_a_transaction_answers_as_the_meshs_own_store_does(etcd: Etcd) -> None:
-    async with store(etcd.address, "answers") as one:
+    async with store(etcd.address, "answers", PATIENCE_S) as one:
         first = await one.transact(Txn((ABSENT,), (Put("k", b"1"), Put("l", b"2"), Get("k"), Delete("m"))), PATIENCE_S)
         assert first.succeeded
         assert first.answers[0] == first.answers[1] == 1
@@ -214,12 +202,11 @@ async def test_a_transaction_whose_answer_was_lost_has_happened_once(
         assert (taken.succeeded, taken.answers, losing.lost) == (False, (1,), 2)
 
 
-@pytest.mark.usefixtures("sent_once")
 @in_loop
 async def test_without_its_guard_it_happens_twice(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation of the test above."""
     monkeypatch.setattr("zmesh.state.etcd.is_read", lambda _: True)
-    async with store(etcd.address, "twice") as one:
+    async with store(etcd.address, "twice", PATIENCE_S) as one:
         LosesAnswers(monkeypatch)
         assert (await one.transact(put("k"), PATIENCE_S)).answers == (2,)
 
@@ -269,10 +256,9 @@ async def test_a_guard_that_went_with_its_lease_lets_nothing_happen_twice(
         assert item.version == 1
 
 
-@pytest.mark.usefixtures("sent_once")
 @in_loop
 async def test_what_was_never_sent_before_goes_on_under_a_new_lease(etcd: Etcd) -> None:
-    async with store(etcd.address, "anew") as one:
+    async with store(etcd.address, "anew", PATIENCE_S) as one:
         await one.transact(put("k"), PATIENCE_S)
         session = one.session
         assert session is not None
@@ -294,10 +280,9 @@ async def test_what_takes_long_is_given_longer_until_it_is_answered(
 # -- members that fail -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("slow_elections")
 @in_loop
 async def test_all_goes_on_where_one_of_three_members_dies(three: Etcd) -> None:
-    async with store(three.address, "dies") as one:
+    async with store(three.address, "dies", PATIENCE_S) as one:
         done = await one.transact(put("k", b"0"), PATIENCE_S)
         lost = asyncio.Event()
         lease = await one.grant(PATIENCE_S, PATIENCE_S, lost.set)
@@ -327,11 +312,11 @@ async def test_all_goes_on_where_one_of_three_members_dies(three: Etcd) -> None:
         assert not lost.is_set()
 
 
-@pytest.mark.usefixtures("slow_elections")
 @in_loop
 async def test_a_member_that_stands_still_is_left(three: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUIET_S", 0.2)
     monkeypatch.setattr(module, "ATTEMPT_S", 0.3)
+    monkeypatch.setattr(module, "ELECTION_S", PATIENCE_S)
     async with store(three.address, "still") as one:
         done = await one.transact(put("k", b"0"), PATIENCE_S)
         async with aclosing(one.watch(Get("k"), done.revision)) as watching:

@@ -42,7 +42,7 @@ async def fill(a: zmesh.AgentNetwork, agent: zmesh.Agent, to: int, proxy: Proxy)
 @pytest.mark.parametrize("size", [10, 100 * KIB, 3 * 1024 * KIB], ids=["small", "large", "in chunks"])
 @in_loop
 async def test_what_waits_for_credit_until_its_ttl_has_run_out_fails_its_sender(home: Path, size: int) -> None:
-    async with Mesh(home) as mesh, Proxy(6) as proxy:
+    async with Proxy(6) as proxy, Mesh(home) as mesh:
         a = await mesh.node("a", window_bytes=64 * KIB)
         b = await mesh.node("b", window_bytes=64 * KIB, **proxy.settings)
         seven, _ = await agents(a, b)
@@ -60,7 +60,7 @@ async def test_what_waits_for_credit_until_its_ttl_has_run_out_fails_its_sender(
 
 @in_loop
 async def test_what_waiting_for_credit_has_cost_is_not_there_any_more_for_the_rest_of_the_way(home: Path) -> None:
-    async with Mesh(home) as mesh, Proxy(5) as proxy:
+    async with Proxy(5) as proxy, Mesh(home) as mesh:
         a = await mesh.node("a", window_bytes=64 * KIB)
         b = await mesh.node("b", window_bytes=64 * KIB, **proxy.settings)
         seven, nine = await agents(a, b)
@@ -83,7 +83,7 @@ async def held_for_a_reconnect(
     home: Path, ttl_ms: int, wait_s: float
 ) -> tuple[list[bytes], list[tuple[LossCause, int]]]:
     """What arrives, and what is lost, of two messages sent while there is no connection; the second has no ttl."""
-    async with Mesh(home) as mesh, Proxy(7) as proxy:
+    async with Proxy(7) as proxy, Mesh(home) as mesh:
         a = await mesh.node("a")
         b = await mesh.node("b", **proxy.settings)
         received: list[bytes] = []

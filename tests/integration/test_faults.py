@@ -142,7 +142,7 @@ async def test_a_receiver_that_is_stopped_for_ten_seconds(home: Path, tmp_path: 
 async def test_connections_reset_in_mid_stream_lose_and_double_nothing(home: Path) -> None:
     """Acknowledgements are held up while the data's connection breaks, so that what has arrived is sent again, too."""
     sizes = (8, 30_000, 8, 70_000, 8, 2_500_000)
-    async with Mesh(home) as mesh, Proxy(1) as to_a, Proxy(2) as to_b:
+    async with Proxy(1) as to_a, Proxy(2) as to_b, Mesh(home) as mesh:
         a, b = await mesh.node("a", **to_a.settings), await mesh.node("b", **to_b.settings)
         got: list[tuple[int, int]] = []
         _, nine = await agents(a, b, handler=lambda message: got.append(taken(message)))
@@ -184,7 +184,7 @@ def taken(message: zmesh.AgentMessage) -> tuple[int, int]:
 
 @in_loop
 async def test_requests_survive_resets_on_every_plane(home: Path) -> None:
-    async with Mesh(home) as mesh, Proxy(1) as proxy:
+    async with Proxy(1) as proxy, Mesh(home) as mesh:
         a, b = await mesh.node("a", **proxy.settings), await mesh.node("b")
         _, nine = await agents(a, b, handler=lambda message: message.payload[::-1])
         for plane in (DATA, CONTROL, PUBLISH, INTRODUCTION, DATA):
@@ -201,7 +201,7 @@ async def test_requests_survive_resets_on_every_plane(home: Path) -> None:
 
 @in_loop
 async def test_what_is_published_while_connections_break_is_repaired(home: Path) -> None:
-    async with Mesh(home) as mesh, Proxy(1) as proxy:
+    async with Proxy(1) as proxy, Mesh(home) as mesh:
         a, b = await mesh.node("a", **proxy.settings), await mesh.node("b")
         publisher, listener = await agents(a, b)
         await listener.join_group("lab")

@@ -27,7 +27,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
         yield one
 
 
-@pytest.fixture(scope="module", params=["mesh", "etcd"])
+@pytest.fixture(scope="module", params=["mesh", pytest.param("etcd", marks=pytest.mark.system)])
 def strong(request: pytest.FixtureRequest) -> str | None:
     """``NetworkConfig.strong``: each test runs on either store."""
     if request.param == "mesh":
@@ -246,6 +246,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.system
 def test_leases_go_on_while_the_machine_sleeps(home: Path) -> None:
     """A holder whose machine has slept has lost its lock, though its monotonic clock has stood still."""
     asleep = ["unshare", "--time", "--fork", "--boottime", str(ASLEEP_S)]
@@ -290,6 +291,7 @@ async def test_versioned_bytes_can_be_strong_and_quorums_have_their_placement(ho
             assert found.data == b"1"
 
 
+@pytest.mark.system
 @in_loop
 async def test_a_node_with_an_etcd_says_so_to_one_without(home: Path, etcd: Etcd) -> None:
     async with Mesh(home) as mesh:

@@ -20,12 +20,6 @@ from zmesh.state.etcd import EtcdStore
 ENDED = '"code":16,"message":"etcdserver: invalid auth token"'
 
 
-@pytest.fixture(autouse=True)
-def _no_request_is_repeated_for_being_slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The servers here count their requests."""
-    monkeypatch.setattr(etcd, "ATTEMPT_S", PATIENCE_S)
-
-
 @pytest.mark.parametrize(
     ("answer", "kind", "words"),
     [
@@ -83,6 +77,7 @@ async def _served(
     answers: dict[str, Callable[[web.Request], Awaitable[web.Response]]],
     use: Callable[[EtcdStore], Awaitable[None]],
     clock: Callable[[], float] | None = None,
+    least_wait_s: float = PATIENCE_S,  # the servers count their requests, so none is repeated for being slow
 ) -> None:
     application = web.Application()
     application.add_routes([web.post(path, answer) for path, answer in answers.items()])
@@ -93,7 +88,7 @@ async def _served(
         await site.start()
         port = runner.addresses[0][1]
         address = parse_etcd_address(f"etcd://mesh:secret@127.0.0.1:{port}")
-        store = EtcdStore(address, "mesh", clock or asyncio.get_running_loop().time)
+        store = EtcdStore(address, "mesh", clock or asyncio.get_running_loop().time, least_wait_s)
         try:
             await use(store)
         finally:
@@ -169,7 +164,7 @@ async def test_a_watch_begins_however_long_the_password_is_checked(monkeypatch: 
         async with aclosing(store.watch(Get("k"), 1)) as watching, asyncio.timeout(PATIENCE_S):
             assert [change.mod_revision for change in await anext(watching)] == [60]
 
-    await _served({"/v3/auth/authenticate": authenticate, "/v3/watch": watch}, follow)
+    await _served({"/v3/auth/authenticate": authenticate, "/v3/watch": watch}, follow, least_wait_s=0.0)
 
 
 @in_loop
