@@ -245,6 +245,13 @@ def wait_until_all_see_all(*nodes: Node) -> None:
         wait_for(lambda n=node, o=others: n.sees(*o), f"{node.name} sees all others")
 
 
+def wait_until_heard(node: Node, *others: Node) -> None:
+    """Wait for the next sign of life of each of the others."""
+    before = {other.name: node.plane.last_heard_ms(other.name) or 0 for other in others}
+    for name, at_ms in before.items():
+        wait_for(lambda n=name, at=at_ms: (node.plane.last_heard_ms(n) or 0) > at, f"{node.name} hears {name}")
+
+
 def has_judged_all(node: Node) -> bool:
     """Whether nobody is left of whom the node may yet report that it came and was not let in."""
     loop = node.plane.loop

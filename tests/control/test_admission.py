@@ -13,7 +13,15 @@ import zmq
 from msgspec.structs import replace
 
 from perf._servers import free_port
-from tests.control.mesh import PATIENCE_S, Mesh, Node, has_judged_all, wait_for, wait_until_all_see_all
+from tests.control.mesh import (
+    PATIENCE_S,
+    Mesh,
+    Node,
+    has_judged_all,
+    wait_for,
+    wait_until_all_see_all,
+    wait_until_heard,
+)
 from zmesh.config import PORTS_PER_NODE
 from zmesh.control import admission, members
 from zmesh.control.admission import addresses_beside
@@ -136,8 +144,7 @@ def test_a_flood_of_garbage_disturbs_nobody(pair: tuple[Node, Node], monkeypatch
         with socket.create_connection(("127.0.0.1", a.port + 1), timeout=PATIENCE_S) as connection:
             connection.sendall(b"\0" + os.urandom(100))  # ff would start a greeting
     wait_for(lambda: a.plane.statistics().incidents.get("malformed_handshake", 0) > 250, "the flood is counted")
-    heard = a.plane.last_heard_ms("b") or 0
-    wait_for(lambda: (a.plane.last_heard_ms("b") or 0) > heard, "b is still heard")
+    wait_until_heard(a, b)
     wait_for(lambda: a.incidents("malformed_handshake"), "it is reported")
     kinds = [incident.kind for incident in a.incidents()]
     # The sender does not wait: where its hanging up is seen before its garbage, that is what is reported.

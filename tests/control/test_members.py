@@ -47,6 +47,8 @@ def test_all_know_all_by_their_records_and_a_killed_one_is_dead_for_all(wide: li
                 assert notice.event.record.agents == other.record.agents
                 assert (notice.host, notice.curve_public) == ("127.0.0.1", other.identity.curve_public)
                 assert notice.fingerprint == other.identity.fingerprint
+    watching = [loop_of(wide[int(name[1:])]).links for name in members_of(wide[3]).view.neighbours("n3")]
+    wait_for(lambda: all(links.connected_route("n3") for links in watching), "its neighbours would see it end")
     wide[3].stop(goodbye=False)
     rest = [node for node in wide if node is not wide[3]]
     for node in rest:
@@ -149,6 +151,7 @@ def test_in_a_wide_mesh_a_node_introduces_itself_to_few_and_to_others_on_need(wi
     assert (asker.kinds(away.name)[-1], asker.last(away.name).is_wide) == ("changed", True)
 
 
+@pytest.mark.slow
 def test_without_the_rule_every_node_introduces_itself_to_all(
     wide_from_the_start: list[Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:

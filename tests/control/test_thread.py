@@ -26,6 +26,7 @@ from tests.control.mesh import (
     no_more_files,
     wait_for,
     wait_until_all_see_all,
+    wait_until_heard,
     without_name_server,
 )
 from zmesh.config import PORTS_PER_NODE
@@ -84,8 +85,9 @@ def test_a_record_reaches_the_others(pair: tuple[Node, Node]) -> None:
 
 def test_a_killed_node_is_noticed_before_its_silence_says_so(pair: tuple[Node, Node]) -> None:
     a, b = pair
+    wait_until_heard(a, b)
     b.stop(goodbye=False)
-    wait_for(lambda: a.kinds("b") == ["joined", "suspected", "died"], "b is dead")
+    wait_for(lambda: a.kinds("b") == ["joined", "suspected", "died"], "b is dead", EAGER.suspect_after_s - 1)
 
 
 def test_a_goodbye_is_no_death(pair: tuple[Node, Node]) -> None:
@@ -151,6 +153,7 @@ def _web(connection: socket.socket) -> None:
     connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
 
+@pytest.mark.slow
 def test_a_seed_is_dialled_until_it_is_there_and_again_after_it_was_gone(mesh: Mesh) -> None:
     with Node(mesh.identity("a"), timings=EAGER) as a:
         identity, port = mesh.identity("b"), free_port(PORTS_PER_NODE)
@@ -163,6 +166,17 @@ def test_a_seed_is_dialled_until_it_is_there_and_again_after_it_was_gone(mesh: M
         with Node(identity, port=port, timings=EAGER) as second:
             wait_for(lambda: a.last("b").event.record.incarnation == second.record.incarnation, "a sees b again")
         assert len(a.incidents("seed_unanswered")) == 1
+
+
+def test_a_seed_that_has_left_is_dialled_until_it_is_back(mesh: Mesh) -> None:
+    with Node(mesh.identity("a"), timings=EAGER) as a:
+        with Node(mesh.identity("b")) as first:
+            a.dial(first)
+            wait_until_all_see_all(a, first)
+            first.stop(goodbye=True)
+        wait_for(lambda: a.kinds("b")[-1] == "left", "b has left")
+        with Node(first.identity, port=first.port) as second:
+            wait_for(lambda: a.last("b").event.record.incarnation == second.record.incarnation, "a sees b again")
 
 
 def test_a_node_behind_a_firewall_is_named_with_its_ports(mesh: Mesh) -> None:
@@ -353,8 +367,7 @@ def test_a_copy_of_a_running_node_is_refused_however_often_it_asks(three: tuple[
             wait_until_counted(copy, "duplicate_name", 3)
         assert a.kinds("b") == c.kinds("b") == ["joined"]
     assert a.incidents("duplicate_name")
-    heard = a.plane.last_heard_ms("b") or 0
-    wait_for(lambda: (a.plane.last_heard_ms("b") or 0) > heard, "b is still heard")
+    wait_until_heard(a, b)
     assert set(b.kinds("a")) <= {"joined", "changed"}
 
 
@@ -369,10 +382,11 @@ def test_without_a_name_of_its_own_a_copy_takes_the_place_of_the_node(
         wait_for(lambda: "restarted" in a.kinds("b"), "the copy was asked whether the node lives")
 
 
-def test_twenty_starts_leave_nothing(mesh: Mesh) -> None:
+@pytest.mark.parametrize("starts", [3, pytest.param(20, marks=pytest.mark.slow)])
+def test_many_starts_leave_nothing(mesh: Mesh, starts: int) -> None:
     identity = mesh.identity("a")
     with Node(mesh.identity("b")) as b:
-        for number in range(20):
+        for number in range(starts):
             with Node(identity) as a:
                 a.dial(b)
                 wait_for(lambda a=a: a.sees(b), "b is seen")
