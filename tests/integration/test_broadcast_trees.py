@@ -125,6 +125,7 @@ async def test_a_relay_cannot_speak_in_anothers_name(home: Path) -> None:
         assert ear.heard == [b"the truth"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_without_the_check_it_can(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

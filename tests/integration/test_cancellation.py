@@ -248,6 +248,7 @@ async def test_what_a_handler_asks_has_what_is_left_of_its_deadline(
     assert 0 < left <= asked * (17 / 16) ** 2
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_the_rule_it_has_its_own(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     left, asked = await _chain(home, _asks_without_one)

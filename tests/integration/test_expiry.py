@@ -151,6 +151,7 @@ async def test_what_expires_while_the_handler_has_those_before_is_not_handed_to_
     assert lost == [(LossCause.EXPIRED, 1)] * (10 - len(got))
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_a_look_before_each_handler_it_would_be(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.messaging.mailbox.FailureReporter.in_time", lambda self, messages, *arguments: messages)

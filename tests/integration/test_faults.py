@@ -61,7 +61,7 @@ def has_more_than(file: Path, count: int) -> bool:
     return len(numbers(file)) > count
 
 
-@pytest.mark.parametrize("size", [500, 100 * KIB], ids=["small", "attached"])
+@pytest.mark.parametrize("size", [500, pytest.param(100 * KIB, marks=pytest.mark.slow)], ids=["small", "attached"])
 @in_loop
 async def test_a_receiver_killed_in_mid_transfer_and_restarted(home: Path, tmp_path: Path, size: int) -> None:
     """What was acknowledged was received exactly once; what was not is reported; the link resumes with the next one."""
@@ -182,6 +182,7 @@ def taken(message: zmesh.AgentMessage) -> tuple[int, int]:
     return int.from_bytes(message.payload[:8], "big"), len(message.payload)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_requests_survive_resets_on_every_plane(home: Path) -> None:
     async with Proxy(1) as proxy, Mesh(home) as mesh:

@@ -102,7 +102,8 @@ def test_every_cause_has_a_counter_and_nobody_counts_beside_the_ledger() -> None
     counted = [
         f"{path}: {ast.unparse(node)}"
         for path in sorted((ROOT / "zmesh").rglob("*.py"))
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if ".lost_" in (source := path.read_text(encoding="utf-8"))
+        for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.AugAssign) and ".lost_" in ast.unparse(node.target)
     ]
     assert counted == []

@@ -17,6 +17,7 @@ from zmesh.control.planes import OpenZmqPlanes
 from zmesh.core.membership.messages import NodeRecord
 
 
+@pytest.mark.slow
 @in_loop
 async def test_what_is_sent_to_a_node_whose_data_port_nobody_reaches_is_reported(
     home: Path, monkeypatch: pytest.MonkeyPatch

@@ -176,6 +176,7 @@ async def test_neither_many_slow_agents_nor_large_messages_use_up_the_credit_of_
                 task.cancel()
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     arrived = MailboxPressure.arrived
@@ -183,6 +184,7 @@ async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatc
     assert not await others_are_served(home)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_the_parking_what_was_under_way_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ParkedBytes, "park", lambda *arguments: False)

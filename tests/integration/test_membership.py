@@ -158,33 +158,31 @@ async def test_agent_ids_are_taken_once_per_node(home: Path) -> None:
         assert [message.payload for message in await read(again, 1)] == [b"to itself"]
 
 
-@pytest.mark.parametrize(
-    "wrong",
-    [
-        {"agent_id": -1},
-        {"agent_id": 1 << 64},
-        {"agent_id": "7"},
-        {"agent_id": True},
-        {"agent_id": 1, "capabilities": "sum"},
-        {"agent_id": 1, "capabilities": [""]},
-        {"agent_id": 1, "capabilities": [7]},
-        {"agent_id": 1, "capabilities": ["\ud800"]},
-        {"agent_id": 1, "capabilities": ["x" * 300]},
-        {"agent_id": 1, "metadata": {"key": 7}},
-        {"agent_id": 1, "metadata": {"key": "\ud800"}},
-        {"agent_id": 1, "metadata": {"key": "x" * 70_000}},
-        {"agent_id": 1, "handler": "no function"},
-    ],
-)
+WRONG_AGENTS = [
+    {"agent_id": -1},
+    {"agent_id": 1 << 64},
+    {"agent_id": "7"},
+    {"agent_id": True},
+    {"agent_id": 1, "capabilities": "sum"},
+    {"agent_id": 1, "capabilities": [""]},
+    {"agent_id": 1, "capabilities": [7]},
+    {"agent_id": 1, "capabilities": ["\ud800"]},
+    {"agent_id": 1, "capabilities": ["x" * 300]},
+    {"agent_id": 1, "metadata": {"key": 7}},
+    {"agent_id": 1, "metadata": {"key": "\ud800"}},
+    {"agent_id": 1, "metadata": {"key": "x" * 70_000}},
+    {"agent_id": 1, "handler": "no function"},
+]
+
+
 @in_loop
-async def test_an_agent_that_no_peer_would_accept_is_refused_and_leaves_nothing_behind(
-    home: Path, wrong: dict[str, object]
-) -> None:
+async def test_an_agent_that_no_peer_would_accept_is_refused_and_leaves_nothing_behind(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
-        with pytest.raises(zmesh.ConfigurationError):
-            await a.register_agent(**wrong)
-        assert a.registry.agents() == []
+        for wrong in WRONG_AGENTS:
+            with pytest.raises(zmesh.ConfigurationError):
+                await a.register_agent(**wrong)
+            assert a.registry.agents() == [], wrong
         one = await a.register_agent(1)
         await b.registry.wait_for_agent(1, PATIENCE_S)
         assert one.capabilities == ()

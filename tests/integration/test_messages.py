@@ -75,24 +75,24 @@ async def test_plain_and_coroutine_handlers_get_messages(home: Path) -> None:
         assert (await seven.request(11, b"abc")).payload == b"cba"
 
 
-@pytest.mark.parametrize("size", [0, 1, 64 * KIB - 1, 64 * KIB, 64 * KIB + 1, MIB, MIB + 1, 2 * MIB, 5 * MIB + 7])
 @in_loop
-async def test_payloads_of_any_size_travel_both_ways(home: Path, size: int) -> None:
+async def test_payloads_of_any_size_travel_both_ways(home: Path) -> None:
     async with Mesh(home) as mesh:
         seven, nine = await agents(*await mesh.pair())
-        payload = pattern(size)
-        receipt = await seven.send(9, payload)
-        (message,) = await read(nine, 1)
-        assert message.payload == payload
-        assert message.message_id == receipt.message_id
-        asked = asyncio.create_task(seven.request(9, payload))
-        (question,) = await read(nine, 1)
-        assert question.payload == payload
-        await nine.reply(question, payload[::-1])
-        answer = await asked
-        assert answer.payload == payload[::-1]
-        assert (answer.from_agent, answer.to_agent, answer.message_type) == (9, 7, zmesh.MessageType.RESPONSE)
-        await receipt.delivered(PATIENCE_S)
+        for size in (0, 1, 64 * KIB - 1, 64 * KIB, 64 * KIB + 1, MIB, MIB + 1, 2 * MIB, 5 * MIB + 7):
+            payload = pattern(size)
+            receipt = await seven.send(9, payload)
+            (message,) = await read(nine, 1)
+            assert message.payload == payload
+            assert message.message_id == receipt.message_id
+            asked = asyncio.create_task(seven.request(9, payload))
+            (question,) = await read(nine, 1)
+            assert question.payload == payload
+            await nine.reply(question, payload[::-1])
+            answer = await asked
+            assert answer.payload == payload[::-1]
+            assert (answer.from_agent, answer.to_agent, answer.message_type) == (9, 7, zmesh.MessageType.RESPONSE)
+            await receipt.delivered(PATIENCE_S)
 
 
 @in_loop

@@ -85,6 +85,7 @@ async def test_hundreds_of_cycles_leak_nothing(home: Path) -> None:
     assert resident_mib() - before_mib < 15, "a cycle may leave no more than a few KiB of fragments"
 
 
+@pytest.mark.slow
 @in_loop
 async def test_cycles_beside_a_node_that_stays_leak_nothing_there(home: Path) -> None:
     async with Mesh(home) as mesh:
@@ -146,7 +147,7 @@ async def test_joining_that_is_cancelled_leaves_nothing_open(home: Path) -> None
         pass
 
 
-@pytest.mark.parametrize("turns", [1, 2, 5])
+@pytest.mark.parametrize("turns", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(5, marks=pytest.mark.slow)])
 @in_loop
 async def test_leaving_that_is_cancelled_closes_everything_all_the_same(home: Path, tmp_path: Path, turns: int) -> None:
     async with Mesh(home) as mesh:
@@ -198,9 +199,10 @@ async def test_two_programs_may_go_by_one_name_and_port_in_the_variables(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port = free_port(4)
+    monkeypatch.setattr("zmesh.node.MAX_NEIGHBOURS", 0)  # the second one takes a usual port, which no test dials
     monkeypatch.setenv("ZMESH_NAME", "desk")
     monkeypatch.setenv("ZMESH_LISTEN", f"tcp://127.0.0.1:{port}")
-    settings = zmesh.NetworkConfig(home=home, mdns=False)
+    settings = zmesh.NetworkConfig(home=home, mdns=False, preset="patient")
     async with zmesh.AgentNetwork(settings) as first, zmesh.AgentNetwork(settings) as second:
         assert (first.node_id, first.info().addresses) == ("desk", (f"tcp://127.0.0.1:{port}",))
         assert second.node_id != "desk"

@@ -8,7 +8,18 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.integration.meshes import LOOPBACK, PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
+from tests.integration.meshes import (
+    LOOPBACK,
+    PATIENCE_S,
+    USUAL_WAITS,
+    Mesh,
+    agents,
+    config,
+    in_loop,
+    node_of,
+    read,
+    until,
+)
 from tests.tools.programs import node_port
 from zmesh.control.planes import KeystoreCredentials
 from zmesh.errors import KeystoreError
@@ -82,11 +93,12 @@ async def test_where_the_number_cannot_be_stored_the_node_stays_out_and_says_so(
             assert [info.node_id for info in b.registry.nodes()] == ["b"]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_member_that_takes_a_later_number_goes_on_whole(home: Path) -> None:
     """As one that was half a member does."""
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(timings=USUAL_WAITS)  # a waits in vain for b to subscribe anew, before it broadcasts
         await _is_whole(a, b)
         node = node_of(b)
         before = b.info().incarnation
@@ -125,6 +137,7 @@ async def test_who_said_goodbye_finds_the_mesh_again_by_what_it_remembers(home: 
             assert not inspect_node(b).incidents
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_asking_where_members_were_it_is_alone_and_says_so(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

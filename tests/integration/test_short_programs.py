@@ -130,6 +130,7 @@ async def test_a_mesh_that_is_gone_is_not_waited_for_again(home: Path) -> None:
         await asyncio.wait_for(a.state.counter("key").add(), PATIENCE_S)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_who_decides_before_it_has_met_the_others_takes_its_writes_away(
     home: Path, monkeypatch: pytest.MonkeyPatch

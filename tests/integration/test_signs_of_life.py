@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 import zmesh
 from tests.integration.meshes import Mesh, agents, in_loop, node_of, until
 from zmesh import NodeStatus
@@ -78,6 +80,7 @@ async def test_who_talks_lives_though_no_heartbeat_comes(home: Path) -> None:
         await until(lambda: node_b(a).status is NodeStatus.INACTIVE, "b is suspected when it says nothing at all")
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_the_signs_it_would_be_suspected(home: Path) -> None:
     """The check above can fail. And what the data plane notes is here, since nobody takes it."""

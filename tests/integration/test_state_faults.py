@@ -129,6 +129,7 @@ class Writer:
         await until(lambda: len(self.acknowledged) > before + 100, what)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_leader_is_killed_while_clients_write(home: Path) -> None:
     async with Mesh(home) as mesh:
@@ -188,6 +189,7 @@ async def test_the_token_of_a_suspended_holder_is_refused(home: Path) -> None:
                 assert (accepted[-1], refused[-1]) == (lock.fencing_token, first)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_minority_raises_and_works_again_with_the_others(home: Path) -> None:
     levels = (ConsistencyLevel.STRONG, ConsistencyLevel.QUORUM)
@@ -234,7 +236,7 @@ def lose(home: Path, node_id: str, file: str) -> None:
             path.unlink()
 
 
-@pytest.mark.parametrize("harm", [damage, lose])
+@pytest.mark.parametrize("harm", [damage, pytest.param(lose, marks=pytest.mark.slow)])
 @in_loop
 async def test_a_member_with_a_damaged_log_is_removed_and_added_again(
     home: Path, harm: Callable[[Path, str, str], None]

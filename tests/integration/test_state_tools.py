@@ -168,6 +168,7 @@ async def test_the_strong_store_begins_again_with_a_copy_of_one_voter(home: Path
         assert await again[2].state.strong_items() == {f"key{number}": b"%d" % number for number in range(4)}
 
 
+@pytest.mark.slow
 @in_loop
 async def test_two_strong_stores_are_told(home: Path, tmp_path: Path) -> None:
     async with Mesh(home) as mesh:

@@ -358,7 +358,7 @@ async def test_a_connection_that_breaks_costs_a_stream_nothing(home: Path) -> No
         assert came == list(range(3000))
 
 
-@pytest.mark.parametrize("kind", ["resumable", "not resumable"])
+@pytest.mark.parametrize("kind", ["resumable", pytest.param("not resumable", marks=pytest.mark.slow)])
 @in_loop
 async def test_a_stream_goes_on_where_its_node_was_killed(home: Path, kind: str) -> None:
     """With what had come; a handler that cannot do so is not run, and its consumer is told how many items came."""
@@ -405,6 +405,7 @@ async def test_without_resuming_it_is_told_how_many_items_came(home: Path) -> No
             assert str(lost.value).endswith(f"; {came} items had arrived")
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_the_offset_items_come_twice(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation of resuming: the handler begins at the beginning."""

@@ -164,7 +164,7 @@ async def test_publishers_do_not_wait_for_a_node_that_has_left_a_group(home: Pat
 @in_loop
 async def test_nothing_is_lost_when_a_publisher_moves(home: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with Mesh(home) as mesh:
-        a = await mesh.node("a", listen="tcp://0.0.0.0:0")
+        a = await mesh.node("a", listen="tcp://0.0.0.0:0", advertise="127.0.0.1")
         b = await mesh.node("b")
         ear = Ear()
         seven, nine = await agents(a, b, b_handler=ear)

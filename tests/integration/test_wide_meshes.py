@@ -132,6 +132,7 @@ def beside(mesh: WideMesh, node: zmesh.AgentNetwork) -> list[str]:
     return sorted({ring[at - 1][1], ring[(at + 1) % len(ring)][1]})
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_without_the_rule_an_idle_node_hears_all(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -213,6 +214,7 @@ async def test_who_is_in_a_group_hears_those_that_publish_and_nobody_else_does(h
         assert mesh.ears[1].heard == [b"first"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_without_the_wait_nobody_hears_the_first_message(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

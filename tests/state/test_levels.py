@@ -26,7 +26,8 @@ def test_a_hundred_and_fifty_nodes_that_write_everywhere_find_room_in_a_value() 
     assert len(encode_causes(vectors)) <= CAUSES_BYTES
 
 
-@pytest.mark.parametrize("shards", [1, 64])
+@pytest.mark.computes
+@pytest.mark.parametrize("shards", [1, 2, pytest.param(64, marks=pytest.mark.slow)])
 def test_however_much_was_seen_goes_ahead_of_messages(shards: int) -> None:
     vectors = {shard: {f"node-{n}~0123abcd": 1 << 40 for n in range(5000)} for shard in range(shards)}
     notes, seen = list(notes_of(vectors)), CausalPast()

@@ -54,6 +54,7 @@ class Watched:
         return self.view.read(self.here) == [self.decode(*part) for part in self.parts(self.here.items(KEY)).items()]
 
 
+@pytest.mark.computes
 @pytest.mark.parametrize("most", [3, 10_000])
 def test_a_view_has_what_a_reader_of_everything_finds(most: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crdt, "MAX_FOLLOWED", most)
