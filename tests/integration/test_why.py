@@ -78,7 +78,6 @@ async def test_what_was_lost_with_a_node_is_told_by_its_sender(home: Path) -> No
         await before.delivered(PATIENCE_S)
         lost = await seven.send(9, b"lost")
         await b.leave_network()
-        await until(lambda: a.registry.is_alone, "a knows that b has left, and does not ask it")
         give_up_peer(a, "b")
         said = await a.why(lost.message_id)
         assert said.state in ("failed", "delivered")  # it may have left in time

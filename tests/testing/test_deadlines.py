@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, agents, node_of, read, until
+from tests.integration.meshes import PATIENCE_S, agents, give_up_peer, node_of, read, until
 from tests.integration.processes import number_payload
 from tests.integration.test_cancellation import Waiting
 from tests.integration.test_routing import (
@@ -320,6 +320,19 @@ async def test_a_node_that_does_not_answer_is_named(mesh: SimulatedMesh, monkeyp
     said = await a.why(receipt.message_id)
     assert said.state == "delivered"
     assert not node_of(a).plane.message_reports.questions.open
+
+
+@simulated
+async def test_a_question_ends_with_the_session_of_the_node_that_was_asked_and_no_other(mesh: SimulatedMesh) -> None:
+    a, _ = await mesh.pair()
+    await mesh.node("c")
+    with mesh.simulation.partition("b", "c"):
+        to_b, to_c = (asyncio.create_task(a.activity(name, PATIENCE_S)) for name in "bc")
+        await asyncio.sleep(0.1)
+        give_up_peer(a, "b")
+        with pytest.raises(zmesh.PeerLost, match="as if node b had gone"):
+            await to_b
+    assert (await to_c).node_id == "c"
 
 
 # -- breakers ----------------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any, Generic, Protocol, TypeVar
 
 from zmesh.core.life import LossCause
-from zmesh.errors import NetworkError, Refused
+from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.delivery_status import DeliveryStatus
 from zmesh.messaging.gate import ABOUT_REQUESTS, MessageGate
 from zmesh.messaging.losses import Undeliverable
@@ -54,6 +54,7 @@ class RecordDispatcher:
         self.mailboxes = mailboxes
         self.requests = requests
         self.full_mailboxes = FullMailboxes()
+        self.questions: list[Questions[Any]] = []
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
         self._admitted = runtime.access.admitted
         self._gate = MessageGate(runtime, self._undeliverable, self._deliver_to_agent)
@@ -165,6 +166,8 @@ class RecordDispatcher:
         self.requests.fail(outbox, error)
         self.delivery_status.fail(outbox, error)
         self.full_mailboxes.fail(outbox, error)
+        for questions in self.questions:
+            questions.fail(outbox.origin.node_id, error)
 
 
 class _Answer(Protocol):
@@ -184,6 +187,7 @@ class Questions(Generic[A]):
         self._tickets = count(1)
         self.open: dict[tuple[str, int], asyncio.Future[A]] = {}  # by the node that was asked: no other may answer
         dispatcher.register_note(answer, self._told)  # type: ignore[arg-type]  # it is a NodeNote
+        dispatcher.questions.append(self)
 
     async def ask(self, outbox: Outbox, question: Callable[[int], NodeNote]) -> A:
         """Ask the node at the other end of ``outbox``; ``question`` is made with the ticket. Raises ``PeerLost``."""
@@ -197,6 +201,12 @@ class Questions(Generic[A]):
             return await future
         finally:
             del self.open[key]
+
+    def fail(self, node_id: str, error: NetworkError) -> None:
+        """End the open questions to a node whose session is over."""
+        for (asked, _), future in self.open.items():
+            if asked == node_id and not future.done():
+                future.set_exception(PeerLost(str(error)))
 
     def _told(self, outbox: Outbox, answer: A) -> None:
         future = self.open.get((outbox.origin.node_id, answer.ticket))
