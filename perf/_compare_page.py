@@ -325,7 +325,7 @@ def _draw_case(panel: Any, case: Case, kind: str, found: list[Standing]) -> None
     panel.invert_yaxis()
     panel.locator_params(axis="x", nbins=4)
     title = case.title.replace(": ", f", {kind}\n") + (" (less is better)" if case.less_is_better else "")
-    panel.set_title(title, fontsize=10, loc="left")
+    panel.set_title(title, fontsize=10, loc="right")
     panel.xaxis.set_major_formatter(lambda value, _place: f"{value:,.0f}")
     panel.spines[["top", "right"]].set_visible(False)
 
@@ -336,7 +336,7 @@ BEGIN, END = "<!-- comparison: written by perf/compare.py -->\n", "<!-- end -->\
 INTRODUCTION = """Each library does the same work for a Python program. With zmesh, what is lost on the way is sent again. Each case has two tables, and no ratio crosses from one to the other:
 
 - **Plain** is for programs of one user on one machine, where the kernel keeps others out. zmesh uses a Unix socket there. So does every other library but NATS, whose server has only TCP; pyzmq and Zenoh run over TCP too.
-- **Encrypted** is for programs on different machines, here over TCP on loopback. zmesh runs over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. Its broadcasts always use CURVE between machines, so the fan-out has no zmesh over TLS.
+- **Encrypted** is for programs on different machines, here over TCP on loopback. zmesh runs over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. In a mesh of this size its broadcasts use PUB/SUB with CURVE either way, so the fan-out has no zmesh over TLS.
 """  # noqa: E501 - a paragraph of Markdown is one line
 METHOD = """- **Two processes on loopback** (nine for the fan-out), and a server between them where the library has one, all started afresh for each run. The clock runs from the first send to the last message received.
 - **Rounds are interleaved**: each measures every contender once. Figures are medians [least - greatest] of the rounds, and *zmesh / it* is that of the ratios within each round: of times, less than 1 means that zmesh is quicker. A table has a column for what was lost only if something was.

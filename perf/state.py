@@ -62,7 +62,7 @@ import zmesh
 
 # etcd's client is that of ``perf/durable.py``: bytes on a socket, at the member that leads. PySyncObj runs within the
 # process that uses it, so its client is the process that leads. By default it replicates each 100 ms, which ``quick``
-# makes 10, and never syncs its journal; ``synced`` makes it sync after each entry.
+# makes 10, and never syncs its journal; ``synced`` is ``quick`` with a sync after each entry.
 
 KINDS = DEFAULTS, QUICK, SYNCED = "defaults", "quick", "synced"  # of PySyncObj
 PYSYNCOBJ = Rival(
@@ -180,7 +180,7 @@ def measure_pysyncobj(job: Job) -> dict[str, Any]:
 
 def pysyncobj(channel: Channel, job: Job) -> None:
     """One of the three. Everything happens on one thread, which is quicker than its own."""
-    log, tick_s = _log_of(job), QUICK_TICK_S if job.pattern == QUICK else TICK_S
+    log, tick_s = _log_of(job), TICK_S if job.pattern == DEFAULTS else QUICK_TICK_S
     while not log.isReady() or log._getLeader() is None:
         log.doTick(tick_s)
     leads = log._getLeader() == log.selfNode
@@ -198,7 +198,7 @@ def pysyncobj(channel: Channel, job: Job) -> None:
 def _log_of(job: Job) -> Any:
     sys.path.insert(0, str(BUILD / "pysyncobj"))
     library: Any = __import__("pysyncobj")
-    settings = {"appendEntriesPeriod": QUICK_APPEND_S} if job.pattern == QUICK else {}
+    settings = {} if job.pattern == DEFAULTS else {"appendEntriesPeriod": QUICK_APPEND_S}
     if job.pattern == SYNCED:
         _sync_each(__import__("pysyncobj.journal").journal.FileJournal)
 
