@@ -79,7 +79,8 @@ def rate_of(said: Values) -> Measured:
 
 def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
     """zmesh on each loop, then blocking DEALER/ROUTER."""
-    job = partial(Job, count=max(100, int(20_000 * scale)), size=PAYLOAD_BYTES, warmup=1_000)
+    count = max(100, int(20_000 * scale))
+    job = partial(Job, count=count, size=PAYLOAD_BYTES, warmup=min(count, 1_000))
     for loop, way in product(loops, WAYS):
         ours = partial(job, loop=loop, way=way)
         sides = (ours("zmesh.echo"), ours("zmesh.request_one"))

@@ -109,6 +109,7 @@ def test_what_a_rival_does_not_deliver_is_missing(monkeypatch: pytest.MonkeyPatc
 def test_cases_stay_until_the_versions_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     versions = {"nats-py": "2"}
     monkeypatch.setattr(_compare_run, "_versions", lambda _packages: versions)
+    monkeypatch.setattr(_compare_run, "_busy_percent", lambda: 0)
     for case in ("one-way/64", "one-way/1024"):
         records = Records(tmp_path / "record.json")
         records.describe(["nats-py"])

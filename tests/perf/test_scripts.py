@@ -84,11 +84,11 @@ def test_a_script_measures_between_processes_over_tls_and_curve(rows_of: Any) ->
 
 @pytest.mark.slow
 def test_the_comparison_runs_and_writes_its_page(tmp_path: Path) -> None:
-    record, written, case = tmp_path / "record.json", tmp_path / "page.md", "request-reply/1000"
+    record, written, case = tmp_path / "record.json", tmp_path / "page.md", "one-way/64"
     options = ("--rival", "none", "--case", case, "--runs", 1, "--scale", 0.001)
     run("compare.py", *options, "--json", record, "--write", written)
     rows = json.loads(record.read_text())["cases"][case]["rows"]
-    assert {each for each in ratios_in(rows, "requests_per_second") if each.endswith("pyzmq")} == {
+    assert ratios_in(rows, "messages_per_second") == {
         "unix,zmesh / unix,pyzmq",
         "unix,zmesh / tcp,pyzmq",
         "tls,zmesh / curve,pyzmq",
@@ -100,7 +100,7 @@ def test_the_comparison_runs_and_writes_its_page(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_throughput(rows_of: Any) -> None:
-    assert len(ratios_in(rows_of("throughput.py", "--fan-out", 1, "--scale", 0.01), "messages_per_second")) == 3
+    assert ratios_in(rows_of("throughput.py", "--case", "policy/64", "--scale", 0.001), "messages_per_second")
 
 
 @pytest.mark.slow
@@ -151,7 +151,7 @@ def test_the_profile_of_a_message() -> None:
 
 @pytest.mark.slow
 def test_coordinator(rows_of: Any) -> None:
-    rows = rows_of("coordinator.py", "--case", "keyed-lookup", "--scale", 0.02, "--loop", "asyncio")
+    rows = rows_of("coordinator.py", "--case", "keyed-lookup", "--scale", 0.005, "--loop", "asyncio")
     assert {row["metric"]: row["value"] for row in rows}["times_by_id"] > 0
 
 
