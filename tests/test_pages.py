@@ -325,12 +325,7 @@ def test_the_snippets_of_a_page_run_one_after_the_other(name: str, tmp_path: Pat
         assert run_program(tmp_path, program)
 
     async def session() -> None:
-        where = {
-            "home": tmp_path / "home",
-            "mdns": False,
-            "preset": "patient",
-            "listen": f"tcp://127.0.0.1:{node_port()}",
-        }
+        where = {"home": tmp_path / "home", "mdns": False, "listen": f"tcp://127.0.0.1:{node_port()}"}
         async with zmesh.AgentNetwork(zmesh.NetworkConfig(**PLAIN_SETTINGS | where)) as network:
             await network.register_agent(9, ["shorten"], handler=lambda message: message.payload[:10])
             known = {"asyncio": asyncio, "zmesh": zmesh, "network": network, "agent": await network.register_agent()}

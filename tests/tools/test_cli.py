@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -311,7 +312,7 @@ def test_an_unreachable_bootstrap_address_is_nobody_too(tmp_path: Path) -> None:
     ],
 )
 def test_streams_that_are_closed_or_full_crash_nothing(running: Path, closed: str, arguments: str, code: int) -> None:
-    line = f"exec {' '.join(command('zmesh', *arguments.split()))} {closed}"
+    line = f"exec {shlex.join(command('zmesh', *arguments.split()))} {closed}"
     ended = subprocess.run(["bash", "-c", line], env=environment(running), capture_output=True, check=False, timeout=60)
     told = b"zmesh: cannot write to standard output: No space left on device\n" if closed == ">/dev/full" else b""
     assert (ended.returncode, ended.stdout, ended.stderr) == (code, b"", told)
@@ -340,6 +341,7 @@ def test_an_interrupt_while_the_program_is_loaded_shows_no_traceback(tmp_path: P
     assert (ended.returncode, ended.stderr) == (-signal.SIGINT, b"")
 
 
+@pytest.mark.system  # some kernels tell only root what a process waits for
 def test_an_interrupt_while_the_payload_is_typed_ends_it(tmp_path: Path) -> None:
     run_here("zmesh", "init", home=tmp_path)
     with Program(command("zmesh", "request", "echo", "-"), home=tmp_path) as typing:

@@ -663,7 +663,7 @@ def test_a_node_whose_output_nobody_reads_leaves(tmp_path: Path) -> None:
 
 def test_without_a_terminal_standard_input_is_left_alone(tmp_path: Path) -> None:
     arguments = command("zmesh-node", "--listen", f"tcp://127.0.0.1:{node_port()}")
-    script = f"{' '.join(arguments)} & node=$!; read line; echo got $line; kill $node; wait $node"
+    script = f"{shlex.join(arguments)} & node=$!; read line; echo got $line; kill $node; wait $node"
     ended = subprocess.run(
         ["bash", "-c", script], env=environment(tmp_path), input=b"quit\n", capture_output=True, check=False, timeout=60
     )

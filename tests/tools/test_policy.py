@@ -97,8 +97,9 @@ def house(tmp_path: Path) -> Iterator[tuple[Path, Path]]:
     hub, guest = tmp_path / "hub", tmp_path / "guest"
     with node_here(hub, "--name", "hub") as first:
         invited = through_door("invite", "--role", "guest", home=hub)
-        with node_here(guest, "--name", "phone", "--join", invited.stdout.decode().strip()):
+        with node_here(guest, "--name", "phone", "--join", invited.stdout.decode().strip()) as second:
             first.expect(lambda event: event["event"] == "agent_added" and event["node"]["node_id"] == "phone")
+            second.expect(lambda event: event["event"] == "agent_added" and event["node"]["node_id"] == "hub")
             yield hub, guest
 
 
