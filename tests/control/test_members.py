@@ -39,7 +39,7 @@ def wide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]
         yield nodes
 
 
-def test_all_know_all_by_their_records_and_a_killed_one_is_dead_for_all(wide: list[Node]) -> None:
+def test_all_know_all_by_their_records(wide: list[Node]) -> None:
     for node in wide:
         for other in wide:
             if other is not node:
@@ -47,7 +47,12 @@ def test_all_know_all_by_their_records_and_a_killed_one_is_dead_for_all(wide: li
                 assert notice.event.record.agents == other.record.agents
                 assert (notice.host, notice.curve_public) == ("127.0.0.1", other.identity.curve_public)
                 assert notice.fingerprint == other.identity.fingerprint
-    watching = [loop_of(wide[int(name[1:])]).links for name in members_of(wide[3]).view.neighbours("n3")]
+
+
+@pytest.mark.slow  # nodes that joined together may wait ``NEWCOMER_S`` for each other's first word
+def test_a_killed_node_is_dead_for_all(wide: list[Node]) -> None:
+    neighbours = members_of(wide[3]).view.neighbours("n3")
+    watching = [loop_of(node).links for node in wide if node.name in neighbours]
     wait_for(lambda: all(links.connected_route("n3") for links in watching), "its neighbours would see it end")
     wide[3].stop(goodbye=False)
     rest = [node for node in wide if node is not wide[3]]

@@ -17,6 +17,7 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 
+import pytest
 import zmq
 
 from perf._servers import free_port
@@ -29,7 +30,7 @@ from zmesh.model import now_ms
 from zmesh.process.forks import direct_descriptors
 from zmesh.security import Identity, Verifier
 from zmesh.statistics import Counters
-from zmesh.transport.carrier import NodeCarrier
+from zmesh.transport.carrier import RETRY, NodeCarrier
 from zmesh.transport.tls import TlsConnection, tls_socket
 from zmesh.transport.unix_sockets import UnixConnection
 from zmesh.transport.zeromq import BLOCK_STEP, DealerTransport, bind_port_block
@@ -39,6 +40,8 @@ PATIENCE_S = 30.0  # only a test that has failed waits this long
 TURNS = 40  # of the event loop; a handshake over a Unix socket takes about ten
 MOMENT_S = 0.001
 Frame = tuple[str, bytes, bytes | None]
+# Only asyncio's own loop says whether it has watched a descriptor. ``ends`` checks that there.
+on_asyncio = pytest.mark.parametrize("loop", ["asyncio"])
 
 
 async def turns() -> None:
@@ -257,15 +260,24 @@ def _telling(told: list[str], *words: str) -> list[Callable[[], None]]:
 async def ends(home: Path, *names: str, way: str = "unix", listening: bool = True) -> AsyncIterator[list[End]]:
     """Ends that have admitted each other. ``way`` is "unix", "tls", "tcp" for ZeroMQ alone, or "unix tls"."""
     mesh = Mesh(home, "lab")
-    with ExitStack() as stack:
-        clock = stack.enter_context(closing(StoppedClock()))
-        made = [stack.enter_context(closing(End(mesh, mesh.identity(name), clock, *way.split()))) for name in names]
-        for end in made:
-            end.admit(*(other for other in made if other is not end))
-            if listening:
-                end.inbound.start()
-        yield made
-    await turns()  # for the tasks that were cancelled
+    with closing(StoppedClock()) as clock:
+        with ExitStack() as stack:
+            made = [stack.enter_context(closing(End(mesh, mesh.identity(name), clock, *way.split()))) for name in names]
+            for end in made:
+                end.admit(*(other for other in made if other is not end))
+                if listening:
+                    end.inbound.start()
+            yield made
+            descriptors = _open_descriptors()
+        await turns()  # for the tasks that were cancelled
+        loop, closed = asyncio.get_running_loop(), descriptors - _open_descriptors()
+        assert not [each for each in closed if loop.remove_reader(each) or loop.remove_writer(each)], "still watched"
+        await clock.advance(RETRY.longest_s)
+        assert not clock.has_timers, "something goes on after its end was closed"
+
+
+def _open_descriptors() -> set[int]:
+    return set(map(int, os.listdir("/proc/self/fd")))
 
 
 def cut_all() -> int:

@@ -56,7 +56,7 @@ class Dealer:
 class Dialling:
     """An open transport from one end to another, its ``dealer``, and what it has ``told``."""
 
-    def __init__(self, a, b):
+    def __init__(self, a, b, least_wait_s=0.0):
         self.told = []
         self.on_disconnected = lambda: None
         self.transport = PeerTransport(
@@ -68,6 +68,7 @@ class Dialling:
             uses_unix=a.way == "unix",
             uses_tls=a.way == "tls",
             opened={},
+            least_wait_s=least_wait_s,
         )
         a.owning(self.transport).open(b.address)
 
@@ -148,6 +149,17 @@ async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path):
             way.dealer.plug_in()
             assert way.transport.send((b"\x91",))
             assert (way.state, way.told, way.dealer.sent) == (("tcp", True), ["connected"], [b"\x91"])
+
+
+@in_loop
+async def test_a_patient_node_waits_longer_for_a_unix_socket(tmp_path):
+    async with ends(tmp_path, "a", "b") as (a, b):
+        b.allowed.forget("a")
+        way = Dialling(a, b, least_wait_s=1.5 * PATIENCE_S)
+        await a.clock.advance(1.4 * PATIENCE_S)
+        assert way.state == ("", False)
+        await a.clock.advance(0.2 * PATIENCE_S)
+        assert way.state == ("", True)
 
 
 @in_loop

@@ -18,6 +18,7 @@ from zmesh.process.forks import direct_descriptors
 from zmesh.security.keys import signing_public_of
 from zmesh.transport.incoming import LISTENERS, REVIEW_S, REVIEWS
 from zmesh.transport.shared_memory import SLOTS
+from zmesh.transport.zeromq import has_input
 from zmesh.wire.limits import MAX_PART_BYTES
 
 all_ways = pytest.mark.parametrize("way", ["unix", "tls", "tcp"])
@@ -96,6 +97,28 @@ async def test_a_forbidden_frame_ends_its_connection_and_the_next_one_is_made(tm
         await until(lambda: told == ["connected", "disconnected", "connected"], "it is connected again")
         transport.send((b"good",))
         await until(lambda: b.received.data == [b"good"], "the next has come")
+
+
+@direct_ways
+@in_loop
+async def test_nothing_is_read_after_a_forbidden_frame(tmp_path, way):
+    async with ends(tmp_path, "a", "b", way=way) as (a, b):
+        direct, told = await a.direct_to(b)
+        for data in (b"before", b"bad", b"after"):
+            direct.send((data,))
+        await until(lambda: told == ["ended"], "it was cut")
+        assert b.received.data == [b"before"]
+
+
+@in_loop
+async def test_frames_that_came_over_zeromq_before_the_start_are_read(tmp_path):
+    async with ends(tmp_path, "a", "b", way="tcp", listening=False) as (a, b):
+        dealer, _ = await a.dealer_to(b)
+        dealer.send((b"early",))
+        await until(lambda: has_input(b.bound.data), "it has come, and the descriptor will not say so again")
+        b.inbound.start()
+        await turns()
+        assert b.received.data == [b"early"]
 
 
 @all_ways

@@ -12,7 +12,7 @@ import pytest
 
 from tests.control.mesh import no_more_files
 from tests.integration.meshes import in_loop
-from tests.transport.ends import MIB, turns
+from tests.transport.ends import MIB, on_asyncio, turns
 from zmesh.transport.shared_memory import SLOTS, SharedMemoryReader
 from zmesh.transport.unix_sockets import (
     CHUNK_BYTES,
@@ -174,8 +174,9 @@ async def test_a_node_that_never_stops_sending_does_not_stop_the_others(read, mo
         assert len(pipe.frames) == most
 
 
+@on_asyncio
 @in_loop
-async def test_no_frame_overtakes_those_that_wait_for_room():
+async def test_no_frame_overtakes_those_that_wait_for_room(loop):
     with closing(Pipe()) as pipe:
         sent = []
         while pipe.writer.waiting < 100:
@@ -206,8 +207,9 @@ async def test_a_writer_tells_once_and_later_that_its_connection_has_ended(is_fu
         assert pipe.told == ["broken"]
 
 
+@on_asyncio
 @in_loop
-async def test_a_closed_writer_drops_what_waits_and_sends_nothing():
+async def test_a_closed_writer_drops_what_waits_and_sends_nothing(loop):
     with closing(Pipe()) as pipe:
         while not pipe.writer.waiting:
             pipe.writer.send((b"\x91" * PACKET_BYTES,))

@@ -9,7 +9,7 @@ import pytest
 import zmq
 
 from tests.integration.meshes import in_loop
-from tests.transport.ends import MIB, cut_all, ends, turns, until
+from tests.transport.ends import MIB, cut_all, ends, on_asyncio, turns, until
 from zmesh.transport.carrier import PATIENCE_S, RETRY
 from zmesh.transport.unix_sockets import MAX_WAITING
 
@@ -48,8 +48,9 @@ class Publisher:
 
 
 @both_ways
+@on_asyncio
 @in_loop
-async def test_what_is_published_comes_to_those_who_subscribe_and_may(tmp_path, way):
+async def test_what_is_published_comes_to_those_who_subscribe_and_may(tmp_path, way, loop):
     async with ends(tmp_path, "b", "a", way=way) as (b, a):
         publisher = Publisher(b)
         _, heard = await publisher.subscriber(a, b"news\0", b"xnews\0")

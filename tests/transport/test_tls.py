@@ -349,10 +349,10 @@ async def test_a_dialler_gives_up_a_port_that_answers_nothing(tmp_path: Path) ->
 async def test_a_closed_node_ends_the_handshakes_that_go_on(tmp_path: Path) -> None:
     async with ends(tmp_path, "b") as (b,):
         before = set(direct_descriptors) - {b.tls_socket.fileno()}
-        await _held(b)
-        b.close()
-        await turns()
-        assert direct_descriptors == before
+        with (await _held(b)).dup():  # the client stays
+            b.close()
+            await turns()
+            assert direct_descriptors == before
 
 
 @in_loop
@@ -362,6 +362,7 @@ async def test_the_tls_port_is_the_last_free_one_of_ten_and_never_the_one_for_pa
         direct_descriptors.difference_update(each.fileno() for each in others)
         addresses = [each.getsockname() for each in (b.tls_socket, *others)]
         assert addresses == [("127.0.0.1", b.bound.base_port + offset) for offset in (9, 8, 7, 6, 5)]
+        assert not b.tls_socket.getblocking()
 
 
 @in_loop

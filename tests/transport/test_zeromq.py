@@ -31,6 +31,7 @@ from zmesh.transport.zeromq import (
     UNACKED_MS,
     ZAP_DOMAINS,
     DealerTransport,
+    SocketMonitor,
     SubSocket,
     bind_port_block,
     client_socket,
@@ -196,6 +197,13 @@ async def _told_of(context: zmq.Context[zmq.Socket[bytes]]) -> list[str]:
         told.append(await news.get())
     assert not transport.send((b"\x91",)), "it would reach the next process that takes the port"
     assert not transport.send_marker(5)
+    with (
+        client_socket(context, zmq.DEALER, keys, public, 1000) as later,
+        closing(SocketMonitor(context, later, zmq.EVENT_CONNECT_RETRIED)) as monitor,
+    ):
+        later.connect(endpoint)
+        attempts: list[object] = []
+        await until(lambda: attempts.extend(monitor.events()) or len(attempts) >= 3, "there were further attempts")
     for _ in range(2):
         with listening(endpoint):
             async with asyncio.timeout(PATIENCE_S):
