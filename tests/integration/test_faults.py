@@ -61,7 +61,7 @@ def has_more_than(file: Path, count: int) -> bool:
     return len(numbers(file)) > count
 
 
-@pytest.mark.parametrize("size", [500, pytest.param(100 * KIB, marks=pytest.mark.slow)], ids=["small", "attached"])
+@pytest.mark.parametrize("size", [pytest.param(500, marks=pytest.mark.slow), 100 * KIB], ids=["small", "attached"])
 @in_loop
 async def test_a_receiver_killed_in_mid_transfer_and_restarted(home: Path, tmp_path: Path, size: int) -> None:
     """What was acknowledged was received exactly once; what was not is reported; the link resumes with the next one."""

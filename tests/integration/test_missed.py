@@ -1,4 +1,4 @@
-"""Who is too slow for a group is told how many messages it missed, exactly; and its publisher says who lags."""
+"""A process in a group is told exactly how many messages it missed. Slow agents are in testing/test_group_waits.py."""
 
 from __future__ import annotations
 
@@ -16,6 +16,19 @@ from tests.integration.test_groups import Ear
 from tests.integration.test_subscriptions import groups_at
 
 KIB = 1024
+
+
+@in_loop
+async def test_another_process_hears_a_group_in_order_and_misses_nothing(home: Path) -> None:
+    file = home / "heard"
+    async with Mesh(home) as mesh:
+        a = await mesh.node("a")
+        publisher = await a.register_agent(7)
+        async with child(home, "b", a, file, "missing_child.py"):
+            for payload in (*map(number_payload, range(1000)), b"end0"):
+                await publisher.publish("log", payload)
+            await until(lambda: file.exists() and file.read_text().endswith("}"), "it has heard the end")
+    assert json.loads(file.read_text()) == {"heard": list(range(1000)), "missed": [], "counted": 0, "end": 0}
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,7 +17,8 @@ from zmesh.control.members import Members
 from zmesh.control.thread import ControlLoop
 from zmesh.interfaces import SharedPlaneState
 
-SILENT_MS = 3000  # no heartbeat for three times as long as it takes to be suspected
+TIMINGS = zmesh.Timings(suspect_after_s=3.0, dead_after_s=30.0, least_wait_s=30.0)  # a short stall is no silence
+SILENT_MS = 6000  # no heartbeat for twice as long as it takes to be suspected
 
 
 def control_of(network: zmesh.AgentNetwork) -> ControlLoop:
@@ -61,9 +63,21 @@ async def until_it_sends_no_heartbeats(network: zmesh.AgentNetwork, other: zmesh
 
 
 @in_loop
+async def test_messages_count_as_heartbeats(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        seven, nine = await agents(a, b, handler=lambda message: None, b_handler=lambda message: None)
+        control_of(b).links.send = lambda *_: None
+        too_late_ms = time.time() * 1000 + 500  # for a heartbeat that is under way
+        async with talking(nine, seven):
+            await until(lambda: node_b(a).last_heartbeat > too_late_ms, "b is heard without heartbeats")
+
+
+@pytest.mark.slow
+@in_loop
 async def test_who_talks_lives_though_no_heartbeat_comes(home: Path) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair(preset="lan")
+        a, b = await mesh.pair(timings=TIMINGS)
         seven, nine = await agents(a, b, handler=lambda message: None, b_handler=lambda message: None)
         async with talking(nine, seven):
             received = await until_it_sends_no_heartbeats(b, a)
@@ -85,7 +99,7 @@ async def test_who_talks_lives_though_no_heartbeat_comes(home: Path) -> None:
 async def test_without_the_signs_it_would_be_suspected(home: Path) -> None:
     """The check above can fail. And what the data plane notes is here, since nobody takes it."""
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair(preset="lan")
+        a, b = await mesh.pair(timings=TIMINGS)
         seven, nine = await agents(a, b, handler=lambda message: None, b_handler=lambda message: None)
         members = members_of(a)
         plane_state, members.plane_state = members.plane_state, SharedPlaneState()
