@@ -252,6 +252,12 @@ def wait_until_heard(node: Node, *others: Node) -> None:
         wait_for(lambda n=name, at=at_ms: (node.plane.last_heard_ms(n) or 0) > at, f"{node.name} hears {name}")
 
 
+def wait_until_connected(node: Node, *others: Node) -> None:
+    """Wait until each of the others has a connection to the node, and so would notice its end at once."""
+    for other in others:
+        wait_for(lambda o=other: o.plane.loop.links.connected_route(node.name), f"{other.name} is connected")
+
+
 def has_judged_all(node: Node) -> bool:
     """Whether nobody is left of whom the node may yet report that it came and was not let in."""
     loop = node.plane.loop

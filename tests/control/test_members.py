@@ -12,7 +12,16 @@ from typing import Self
 
 import pytest
 
-from tests.control.mesh import PATIENCE_S, Mesh, Node, deaf_port, make_meshes_wide, wait_for, wait_until_all_see_all
+from tests.control.mesh import (
+    PATIENCE_S,
+    Mesh,
+    Node,
+    deaf_port,
+    make_meshes_wide,
+    wait_for,
+    wait_until_all_see_all,
+    wait_until_connected,
+)
 from zmesh.control.connections import MAX_PROBES, PeerRoutes, PortProbes, Reactor
 from zmesh.control.members import Members
 from zmesh.control.thread import ControlLoop
@@ -27,7 +36,13 @@ NODES = 10
 
 
 @pytest.fixture
-def wide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]]:
+def soon_no_newcomers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Patient nodes that join together wait for each other's first word for as long as they count as newcomers."""
+    monkeypatch.setattr("zmesh.control.members.NEWCOMER_S", 0.5)
+
+
+@pytest.fixture
+def wide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, soon_no_newcomers: None) -> Iterator[list[Node]]:
     """Ten nodes of which each watches some of the others, as in large meshes; all know the first."""
     make_meshes_wide(monkeypatch, 4)
     mesh = Mesh(tmp_path, "lab")
@@ -39,7 +54,7 @@ def wide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]
         yield nodes
 
 
-def test_all_know_all_by_their_records(wide: list[Node]) -> None:
+def test_all_know_all_by_their_records_and_a_killed_one_is_dead_for_all(wide: list[Node]) -> None:
     for node in wide:
         for other in wide:
             if other is not node:
@@ -47,13 +62,8 @@ def test_all_know_all_by_their_records(wide: list[Node]) -> None:
                 assert notice.event.record.agents == other.record.agents
                 assert (notice.host, notice.curve_public) == ("127.0.0.1", other.identity.curve_public)
                 assert notice.fingerprint == other.identity.fingerprint
-
-
-@pytest.mark.slow  # nodes that joined together may wait ``NEWCOMER_S`` for each other's first word
-def test_a_killed_node_is_dead_for_all(wide: list[Node]) -> None:
     neighbours = members_of(wide[3]).view.neighbours("n3")
-    watching = [loop_of(node).links for node in wide if node.name in neighbours]
-    wait_for(lambda: all(links.connected_route("n3") for links in watching), "its neighbours would see it end")
+    wait_until_connected(wide[3], *(node for node in wide if node.name in neighbours))
     wide[3].stop(goodbye=False)
     rest = [node for node in wide if node is not wide[3]]
     for node in rest:
@@ -126,7 +136,9 @@ def routes_known(nodes: list[Node]) -> int:
 
 
 @pytest.fixture
-def wide_from_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]]:
+def wide_from_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, soon_no_newcomers: None
+) -> Iterator[list[Node]]:
     """Control planes that state two addresses each, and watch two others each, in a mesh that is wide from the start.
 
     They have not seen each other yet.

@@ -7,6 +7,7 @@ import re
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -26,6 +27,7 @@ from tests.control.mesh import (
     no_more_files,
     wait_for,
     wait_until_all_see_all,
+    wait_until_connected,
     wait_until_heard,
     without_name_server,
 )
@@ -51,6 +53,7 @@ def pair(mesh: Mesh) -> Iterator[tuple[Node, Node]]:
     with Node(mesh.identity("a"), timings=EAGER) as a, Node(mesh.identity("b")) as b:
         b.dial(a)
         wait_until_all_see_all(a, b)
+        wait_until_connected(b, a)
         yield a, b
 
 
@@ -85,7 +88,6 @@ def test_a_record_reaches_the_others(pair: tuple[Node, Node]) -> None:
 
 def test_a_killed_node_is_noticed_before_its_silence_says_so(pair: tuple[Node, Node]) -> None:
     a, b = pair
-    wait_until_heard(a, b)
     b.stop(goodbye=False)
     wait_for(lambda: a.kinds("b") == ["joined", "suspected", "died"], "b is dead", EAGER.suspect_after_s - 1)
 
@@ -205,7 +207,11 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
         with Node(mesh.identity("b")) as b:
             b.dial(a)
             wait_until_all_see_all(a, b)
+            wait_until_connected(b, a)
+            connected_at, dials = time.monotonic(), a.plane.statistics().dials_opened
+            wait_for(lambda: time.monotonic() > connected_at + EAGER.redial_interval_s, "a may look for b again")
             b.stop(goodbye=False)
+        wait_for(lambda: a.plane.statistics().dials_opened > dials, "a looks for b")
         with Node(b.identity) as again:
             again.dial(a)
             wait_until_all_see_all(a, again)
@@ -397,6 +403,7 @@ def test_many_starts_leave_nothing(mesh: Mesh, starts: int) -> None:
 def test_a_process_that_is_killed_is_dead_and_known_when_it_restarts(tmp_path: Path) -> None:
     with Node(Mesh(tmp_path, "lab").identity("a")) as a:
         with child_of(tmp_path, a) as child:
+            wait_for(lambda: a.plane.loop.links.connected_route("b"), "a would notice its end at once")
             first = a.last("b").event.record.incarnation
             child.send_signal(signal.SIGKILL)
             wait_for(lambda: "died" in a.kinds("b"), "b is dead")

@@ -10,6 +10,7 @@ import asyncio
 import heapq
 import itertools
 import os
+import select
 import socket
 import time
 from collections.abc import AsyncIterator, Callable
@@ -224,6 +225,16 @@ class End:
         await until(lambda: dealer.is_connected, "ZeroMQ is connected")
         told.clear()
         return dealer, told
+
+    async def send_unread(self, other: End, data: bytes) -> None:
+        """Send over ZeroMQ, and return when the other end's event loop is about to find the frame."""
+        dealer, _ = await self.dealer_to(other)
+        dealer.send((b"first",))  # after this, the descriptor has nothing else to report
+        await until(lambda: other.received.frames, "the first has come")
+        await turns()
+        other.received.frames.clear()
+        dealer.send((data,))
+        assert select.select([other.bound.data.getsockopt(zmq.FD)], [], [], PATIENCE_S)[0]
 
     @property
     def address(self) -> PeerAddress:

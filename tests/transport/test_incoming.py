@@ -315,12 +315,10 @@ async def test_a_connection_that_waits_for_a_marker_ends_with_its_peer(tmp_path,
 @in_loop
 async def test_frames_of_a_direct_connection_come_before_those_that_follow_over_zeromq(tmp_path, way):
     async with ends(tmp_path, "a", "b", way=way) as (a, b):
-        (direct, _), (dealer, _) = await a.direct_to(b), await a.dealer_to(b)
-        await turns()
+        direct, _ = await a.direct_to(b)
         sent = [b"\x91" + number.to_bytes(2) for number in range(201)]
+        await a.send_unread(b, sent[-1])  # the receiver cannot tell that this was sent first
         for data in sent[:-1]:
             direct.send((data,))
-        dealer.send((sent[-1],))
-        assert select.select([b.bound.data.getsockopt(zmq.FD)], [], [], PATIENCE_S)[0], "it is there before any is read"
         await until(lambda: len(b.received.frames) == len(sent), "all have come")
         assert b.received.data == sent

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Self
 
 import pytest
-import zmq
 
 from perf._servers import free_port
 from tests.control.mesh import deaf_port, no_more_files, wait_for
@@ -92,7 +91,8 @@ async def test_whatever_a_node_sends_the_next_connection_works(tmp_path: Path) -
 async def test_a_node_that_never_stops_sending_does_not_stop_the_others(tmp_path: Path) -> None:
     """What has come over TLS is taken in before a frame over ZeroMQ, but not all that goes on coming."""
     async with ends(tmp_path, "a", "b") as (a, b):
-        (direct, _), (dealer, _) = await a.direct_to(b), await a.dealer_to(b)
+        direct, _ = await a.direct_to(b)
+        await a.send_unread(b, b"other")
         frame, most = b"\x91" * 16_000, 2 * tls.READ_ALL_BYTES // 16_000
 
         class Endless(list):
@@ -103,8 +103,6 @@ async def test_a_node_that_never_stops_sending_does_not_stop_the_others(tmp_path
 
         b.received.frames = Endless()
         direct.send((frame,))
-        dealer.send((b"other",))
-        assert select.select([b.bound.data.getsockopt(zmq.FD)], [], [], PATIENCE_S)[0]
         await until(lambda: len(b.received.frames) >= most, "the others come in their turn")
         assert b"other" in b.received.data[: most - 1]
 

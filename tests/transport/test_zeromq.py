@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -266,9 +266,10 @@ def _web_server(port: int) -> Iterator[None]:
     with socket.create_server(("127.0.0.1", port)) as server:
         yield
         connection, _ = server.accept()
-        with connection:
-            connection.recv(1)
+        with connection, suppress(ConnectionResetError):
             connection.sendall(b"HTTP/1.1 502 Bad Gateway\r\n\r\n")
+            while connection.recv(4096):  # libzmq hangs up first; it would try again after a reset
+                pass
 
 
 @pytest.mark.parametrize("kind", [zmq.ROUTER, zmq.XPUB], ids=["messages", "groups"])
