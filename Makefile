@@ -137,7 +137,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json
 
-# The API reference, and the lists of commands and settings, from the source; a test fails when they are stale.
+# The API reference, and the lists of commands and settings, from the source; `make check` fails when they are stale.
 .PHONY: docs
 docs: $(VENV)/.installed-dev
 	$(BIN)/python docs/reference.py

@@ -83,12 +83,15 @@ def test_a_script_measures_between_processes_over_tls_and_curve(rows_of: Any) ->
 
 
 @pytest.mark.slow
-def test_the_comparison_runs_and_writes_its_page(tmp_path: Path) -> None:
-    record, written, case = tmp_path / "record.json", tmp_path / "page.md", "one-way/64"
+@pytest.mark.parametrize(
+    ("case", "metric"), [("one-way/64", "messages_per_second"), ("request-reply/1000", "requests_per_second")]
+)
+def test_the_comparison_runs_and_writes_its_page(tmp_path, case, metric):
+    record, written = tmp_path / "record.json", tmp_path / "page.md"
     options = ("--rival", "none", "--case", case, "--runs", 1, "--scale", 0.001)
     run("compare.py", *options, "--json", record, "--write", written)
     rows = json.loads(record.read_text())["cases"][case]["rows"]
-    assert ratios_in(rows, "messages_per_second") == {
+    assert {ratio.removesuffix("-counted") for ratio in ratios_in(rows, metric)} == {
         "unix,zmesh / unix,pyzmq",
         "unix,zmesh / tcp,pyzmq",
         "tls,zmesh / curve,pyzmq",
@@ -120,15 +123,30 @@ def test_streams(rows_of: Any) -> None:
 
 
 @pytest.mark.slow
-def test_patterns(rows_of: Any) -> None:
-    rows = rows_of("patterns.py", "--case", "paranoid-pirate/1", "--scale", 0.01)
-    assert ratios_in(rows, "p50_us") == {"pattern / bare"}
+def test_cancelling(rows_of):
+    rows = rows_of("streams.py", "--case", "cancel/1", "--loop", "asyncio", "--scale", 0.01)
+    assert min(row["value"] for row in rows if row["metric"] == "p50_us") > 0
 
 
 @pytest.mark.slow
-def test_state(rows_of: Any) -> None:
-    rows = rows_of("state.py", "--case", "strong-reads/64", "--scale", 0.002, "--loop", "uvloop")
-    assert {row["metric"]: row["value"] for row in rows}["times_the_writes"] > 0
+@pytest.mark.parametrize(("case", "metric"), [("paranoid-pirate/1", "p50_us"), ("espresso/64", "messages_per_second")])
+def test_patterns(rows_of, case, metric):
+    assert ratios_in(rows_of("patterns.py", "--case", case, "--scale", 0.01), metric) == {"pattern / bare"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("case", "metric"),
+    [
+        ("strong-reads/64", "times_the_writes"),
+        ("leader-killed", "max_s"),
+        ("change", "p99_us"),
+        ("apart", "kib_exchanged"),
+    ],
+)
+def test_state(rows_of, case, metric):
+    rows = rows_of("state.py", "--case", case, "--scale", 0.002, "--loop", "uvloop")
+    assert {row["metric"]: row["value"] for row in rows}[metric] > 0
 
 
 @pytest.mark.slow
@@ -167,8 +185,11 @@ def test_broadcasts_reach_every_node(rows_of: Any) -> None:
 
 @pytest.mark.slow
 def test_durable_messages(rows_of: Any) -> None:
-    rows = rows_of("durable.py", "--case", "delivered/256", "--way", "unix", "--scale", 0.001, "--loop", "uvloop")
-    assert {row["metric"]: row["value"] for row in rows}["messages_per_second"] > 0
+    rows = rows_of("durable.py", "--way", "unix", "--scale", 0.001, "--loop", "uvloop")
+    values = {(row["case"], row["metric"]): row["value"] for row in rows}
+    assert values["delivered/256", "lost"] == values["handled/256", "lost"] == 0
+    assert values["delivered/256", "messages_per_second"] > 0
+    assert values["one-at-a-time/256", "p99_in_fdatasyncs"] > 0
 
 
 @pytest.mark.slow
@@ -198,3 +219,9 @@ def test_a_revoked_machine_is_gone_everywhere_within_five_seconds() -> None:
 def test_gateway(rows_of: Any) -> None:
     rows = rows_of("gateway.py", "--clients", 40, "--case", "requests/40", "--scale", 0.01, "--loop", "asyncio")
     assert ratios_in(rows, "requests_per_second")
+
+
+@pytest.mark.slow
+def test_a_group_at_the_gateway(rows_of):
+    rows = rows_of("gateway.py", "--clients", 40, "--case", "group/40", "--scale", 0.05, "--loop", "asyncio")
+    assert min(row["value"] for row in rows if row["metric"] == "messages_per_second") > 0
