@@ -106,7 +106,9 @@ def at_desk(test):
 
         async def director():
             simulation.start("desk", main)
-            await simulation.until(lambda: ended, LONGEST_S, "the end of the test")
+            async with asyncio.timeout(LONGEST_S):
+                while not ended:  # noqa: ASYNC110  # the host has a loop of its own
+                    await asyncio.sleep(1.0)
 
         (tmp_path / "simulated").mkdir(mode=0o700)
         try:

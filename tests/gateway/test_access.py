@@ -20,6 +20,7 @@ from tests.integration.meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.gateway import app
 from zmesh.gateway.access import MAX_SPEAKERS, VALID_S
 from zmesh.gateway.limits import Limits, Load, TooMuch
+from zmesh.gateway.page import FILES
 from zmesh.gateway.rest import PART_S
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.model import now_ms
@@ -295,6 +296,20 @@ async def test_only_so_many_requests_are_open_at_a_time(tmp_path: Path) -> None:
         async with asyncio.timeout(PATIENCE_S):
             while (await status(client, "GET", "/v1/nodes"))[0] == 503:
                 pass  # the server is about to notice that the streams are closed
+
+
+@in_loop
+async def test_the_files_of_the_page_need_no_token_and_load_nothing_from_elsewhere(tmp_path):
+    async with gateway(tmp_path) as (_, client):
+        for path in (*FILES, "/zmesh.js", "/zmesh.d.ts"):
+            async with client.get(path, headers={"Authorization": ""}) as answer:
+                assert (answer.status, bool(await answer.read())) == (200, True), path
+                assert answer.headers["Content-Security-Policy"].startswith("default-src 'none'; ")
+
+
+def test_only_plain_http_beyond_loopback_is_exposed():
+    settings = ServerSettings(), ServerSettings(host="0.0.0.0", has_tls=True), ServerSettings(host="0.0.0.0")
+    assert [each.is_exposed for each in settings] == [False, False, True]
 
 
 @in_loop

@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.meshes import in_loop
 from zmesh import UsageError
-from zmesh.gateway.flow import ResumeBuffer, StreamWindow
+from zmesh.gateway.flow import BUFFER_BYTES, ClientGone, ResumeBuffer, StreamWindow
 from zmesh.gateway.protocol import CODECS, JSON_PROTOCOL
 
 
@@ -85,3 +85,18 @@ async def test_the_writer_of_a_stream_waits_for_its_reader() -> None:
     await third
     with pytest.raises(UsageError, match="cannot take 4 items of the stream"):
         window.taken(4)
+
+
+@pytest.mark.parametrize("has_gone", [False, True])
+@in_loop
+async def test_a_sender_waits_at_a_full_buffer_until_the_client_acknowledges_or_has_gone(has_gone):
+    buffer, sent = ResumeBuffer(CODECS[JSON_PROTOCOL]), asyncio.Queue()
+    buffer.connect(sent.put)
+    buffer.add("x" * BUFFER_BYTES)
+    waiting = asyncio.ensure_future(buffer.room())
+    await sent.get()
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    buffer.close() if has_gone else buffer.acknowledge(1)
+    await asyncio.sleep(0)
+    assert isinstance(waiting.exception(), ClientGone) is has_gone

@@ -225,6 +225,8 @@ async def test_an_assistant_hears_the_groups_that_each_request_names(tmp_path: P
         (b"{", {}, 400, -32700),
         (b"[]", {}, 400, -32600),
         (b'{"id": [1], "method": "ping"}', {}, 400, -32600),
+        (b'{"id": 1, "method": "tools/call", "params": {"name": "who", "arguments": [1]}}', {}, 200, -32600),
+        (b'{"id": 1, "method": "ping", "params": {"_meta": {"%b": "1999"}}}' % VERSION.encode(), {}, 200, -32022),
         (b'{"id": 1, "method": "shout"}', {}, 200, -32601),
         (b'{"id": 1, "method": "ping"}', {"MCP-Protocol-Version": "1999-01-01"}, 400, -32022),
         (b'{"id": 1, "method": "ping"}', {"MCP-Protocol-Version": "2026-07-28", "Mcp-Method": "x"}, 400, -32020),
@@ -375,3 +377,17 @@ async def test_a_request_is_cancelled_only_with_its_own_token_and_session(desk):
 async def test_the_headers_by_which_a_proxy_decides_must_match_the_message(desk, changed, status):
     headers = {"MCP-Protocol-Version": CURRENT, "Mcp-Method": "tools/call", "Mcp-Name": "keys"} | changed
     assert (await desk.call("POST", "/mcp", desk.token(), call_of("keys"), **headers))[0] == status
+
+
+@at_desk
+async def test_an_assistant_finds_agents_publishes_and_reads_shared_values(desk):
+    bob, member = desk.token("bob"), await desk.network.register_agent(8)
+    await member.join_group("news")
+    agents = (await told(desk, bob, "who"))["result"]
+    assert [(each["can"], "you" in each) for each in agents] == [(["shout"], False), ([], False), (["bob"], True)]
+    assert await told(desk, bob, "publish", group="news", text="hi") == {"result": "published"}
+    assert (await anext(member)).payload == b"hi"
+    await told(desk, bob, "put", key="door", text="1234")
+    assert await told(desk, bob, "get", key="door") == {"result": {"versioned": "1234"}}
+    assert "no agent has the capability 'fly' now" in await told(desk, bob, "send", to="fly", text="")
+    assert "there is no tool 'fly'" in await told(desk, bob, "fly")

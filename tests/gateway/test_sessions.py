@@ -260,6 +260,31 @@ async def test_a_client_is_told_when_the_requester_has_given_up(desk):
 
 
 @at_desk
+async def test_a_requester_hears_how_far_a_client_is(desk):
+    client, heard = await Client(desk).begin(token=desk.token(), agent=True), []
+    python = await desk.network.register_agent()
+    asking = asyncio.ensure_future(python.request(int(client.welcome["agent"]), b"", on_progress=heard.append))
+    number = (await client.next())["id"]
+    await client.send(op="progress", id=number, fraction=0.5, text="half")
+    await asyncio.sleep(1.0)
+    await client.send(op="answer", id=number, text="done")
+    assert ((await asking).payload, [(each.fraction, each.text) for each in heard]) == (b"done", [(0.5, "half")])
+
+
+@at_desk
+async def test_a_client_sends_to_an_agent_and_leaves_a_group(desk):
+    client, reader = await Client(desk).begin(token=desk.token()), await desk.network.register_agent(8)
+    sent = await client.ask("send", to="8", text="hi")
+    message = await anext(reader)
+    assert (message.payload, message.message_id) == (b"hi", sent["message_id"])
+    for op, count in (("join", 1), ("leave", 0)):
+        await client.ask(op, group="news")
+        await reader.publish("news", b"")
+        await asyncio.sleep(MOMENT_S)
+        assert len(await client.so_far()) == count
+
+
+@at_desk
 async def test_a_stream_to_a_client_waits_until_it_has_taken_the_items(desk):
     async def count(_):
         for number in range(3):

@@ -14,6 +14,7 @@ from tests.integration.processes import child
 from tests.integration.test_revoked import machines
 from tests.security.makers import small_disk
 from tests.tools.programs import run
+from zmesh.config import Timings
 from zmesh.monitoring import auditor
 from zmesh.security import AuditEntry, AuditEvent, AuditFiles
 from zmesh.testing import inspect_node
@@ -131,9 +132,9 @@ async def test_who_was_let_in_and_taken_out(tmp_path: Path) -> None:
     assert [entry.who for entry in used] == ["lamp", "thief"]
 
 
+@pytest.mark.slow
 @in_loop
-async def test_a_stranger_is_written_down(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
+async def test_a_stranger_is_written_down(home: Path, tmp_path: Path) -> None:
     async with Mesh(home) as mesh, Mesh(tmp_path / "other") as strangers:
         a = await mesh.node("a")
         stranger = zmesh.AgentNetwork(config(strangers.home, "x"))
@@ -201,7 +202,7 @@ async def test_other_machines_countersign_and_notice_a_cut_off_end(tmp_path: Pat
 @pytest.mark.parametrize("rule", ["refuse", "go on"])
 async def test_the_policy_says_whether_work_goes_on_without_a_log(home: Path, rule: str) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(timings=Timings(suspect_after_s=20.0, dead_after_s=30.0))  # it refuses after 5 s
         await a.register_agent(1, ["map"], lambda message: b"done")
         agent = await b.register_agent(2)
         await b.registry.wait_for_agent(1)
@@ -214,7 +215,7 @@ async def test_the_policy_says_whether_work_goes_on_without_a_log(home: Path, ru
             await until(lambda: inspect_node(a).incidents_of("audit_failed"), "it is told")
             if rule == "refuse":
                 with pytest.raises(zmesh.Refused, match="cannot write its audit log"):
-                    await agent.request(1, timeout_s=20.0)
+                    await agent.request(1, timeout_s=PATIENCE_S)
             else:
                 assert (await agent.request(1)).payload == b"done"
             ballast.unlink()

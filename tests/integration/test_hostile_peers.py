@@ -285,9 +285,8 @@ async def test_a_part_that_is_too_large_is_not_even_read(home: Path) -> None:
 
 
 @in_loop
-async def test_a_member_cannot_speak_for_another(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_member_cannot_speak_for_another(home: Path) -> None:
     """Whatever a frame says of itself, its sender is who the connection was authenticated for."""
-    monkeypatch.setattr("zmesh.messaging.gate.UNKNOWN_S", 0.1)  # the record that it waits for never comes
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         heard: list[zmesh.AgentMessage] = []
@@ -296,7 +295,7 @@ async def test_a_member_cannot_speak_for_another(home: Path, monkeypatch: pytest
         async with Traffic(a, b), hostile(a, home) as enemy:
             with enemy.connection() as dealer:
                 dealer.send(msgpack.packb(frame(runs=[of_b, of_nobody])))
-                await until(lambda: a.statistics().lost_refused, "the message of another's agent is refused")
+                await until(lambda: heard, "the second message has come")  # the first is held back at the gate
             assert [(message.sender_node, message.from_agent) for message in heard] == [("evil", 99)]
             assert heard[0].message_id.startswith("evil:")
 

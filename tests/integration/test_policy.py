@@ -10,7 +10,7 @@ import pytest
 
 import zmesh
 from tests.gateway.gateways import new_token, shown
-from tests.integration.meshes import PATIENCE_S, Mesh, be_patient, in_loop, link_of, node_of, until
+from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, link_of, node_of, until
 from zmesh import Capability, Refused
 from zmesh.coordinator.mesh_policy import MAX_INHERITED
 from zmesh.core.crdt import shard_of
@@ -61,12 +61,6 @@ nodes = ["hub"]
 may.offer = ["doors"]
 may.administer = true
 """
-
-
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
-    monkeypatch.setattr("zmesh.coordinator.mesh_policy.ANSWER_S", PATIENCE_S)
 
 
 async def hub_and_phone(mesh: Mesh) -> tuple[zmesh.AgentNetwork, zmesh.AgentNetwork]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.meshes import PATIENCE_S, be_patient, in_loop, until
+from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.integration.test_revoked import machines
 from tests.tools.programs import Program, node_port
 from zmesh import Refused, UsageError
@@ -27,13 +27,6 @@ nodes = ["lamp"]
 may.offer = ["light"]
 may.subscribe-to = ["news"]
 """
-
-
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    be_patient(monkeypatch)
-    monkeypatch.setattr("zmesh.coordinator.mesh_policy.ANSWER_S", PATIENCE_S)
-    monkeypatch.setattr("zmesh.node.JOIN_PATIENCE_S", PATIENCE_S)
 
 
 @in_loop

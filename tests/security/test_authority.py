@@ -14,7 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.security.makers import ADDRESSES, DAY_MS, HOUR_MS, NOW, YEAR_MS, founded, identity_of, verifier_of
+from tests.security.makers import ADDRESSES, DAY_MS, HOUR_MS, NOW, YEAR_MS, enrolled, founded, identity_of, verifier_of
+from zmesh.core.trust import MAX_ROLE_LENGTH
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security import (
     Authority,
@@ -31,6 +32,7 @@ from zmesh.security.certificates import (
     AuthorityStore,
     EnrolRequest,
     Invitation,
+    NameTaken,
     decode_chain,
     seal_answer,
 )
@@ -497,3 +499,43 @@ def test_a_join_string_is_taken_as_people_paste_it(lab: Authority) -> None:
         text.replace("--", "\u2013"),
     ):
         assert parse_join_string(pasted) == wanted
+
+
+# -- roles, renewals and shares ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("roles", "complaint"),
+    [
+        (["authority"], "is given with 'zmesh authority'"),
+        (["guest", "guest"], "each once"),
+        ([f"role{number}" for number in range(100)], "at most"),
+        (["two words"], "cannot be a role"),
+        (["r" * (MAX_ROLE_LENGTH + 1)], "cannot be a role"),
+    ],
+)
+def test_an_invitation_gives_only_proper_roles(lab, roles, complaint):
+    with pytest.raises(UsageError, match=complaint):
+        lab.create_invitation(NOW, HOUR_MS, ADDRESSES, roles=roles)
+
+
+def test_a_renewed_certificate_keeps_its_roles_but_no_share_in_the_authority(founder, tmp_path):
+    phone = Keystore(tmp_path / "phone", "lab")
+    phone.save_enrolled(enrolled(founder, phone, "phone", roles=["guest"]))
+    identity, later = identity_of(phone), NOW + 200 * DAY_MS
+    verify = verifier_of(identity).verify
+    before = verify(identity.certificate, NOW)
+    share = founder.authority().give_share("phone", before.curve_public, before.signing_public, NOW, before.roles)
+    renewed = verify(founder.authority().renew(verify(share, NOW), later, is_revoked=lambda holder: False), later)
+    assert (renewed.name, renewed.roles, renewed.not_after_ms > before.not_after_ms) == ("phone", ("guest",), True)
+
+
+def test_the_name_of_another_machine_is_renewed_only_if_that_one_is_revoked(founder, laptop):
+    identity = identity_of(laptop)
+    verified = verifier_of(identity).verify(identity.certificate, NOW)
+    other = replace(verified, curve_public=NodeKeys.generate().curve_public)
+    with pytest.raises(NameTaken):
+        founder.authority().give_share("laptop", other.curve_public, other.signing_public, NOW)
+    with pytest.raises(NameTaken):
+        founder.authority().renew(other, NOW, is_revoked=lambda holder: False)
+    assert founder.authority().renew(other, NOW, is_revoked=lambda holder: True)

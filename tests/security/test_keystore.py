@@ -576,3 +576,13 @@ def test_a_failed_claim_frees_the_name(founder: Keystore, tmp_path: Path) -> Non
     sentence(founder, "desk")
     file.write_bytes(content)
     assert identity_of(founder, "desk").node_id == "desk"
+
+
+@pytest.mark.parametrize(("name", "client"), [("desk", False), ("desk/2", False), ("desk", True)])
+def test_a_running_node_gets_a_new_certificate_after_half_of_its_life(founder, claim, name, client):
+    identity = claim(founder, name, client=client).identity
+    half_ms = sum(identity.period_ms) // 2
+    assert founder.renew(identity, client=client, now_ms=half_ms - 1000) is identity
+    renewed = founder.renew(identity, client=client, now_ms=half_ms + 1000)
+    assert (renewed.node_id, renewed.curve_public) == (identity.node_id, identity.curve_public)
+    assert renewed.period_ms[1] > identity.period_ms[1]

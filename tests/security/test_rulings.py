@@ -293,6 +293,21 @@ def test_one_who_has_a_share_cannot_shut_out_the_founder_or_pass_it_on(machines:
         vault.revoke("desk", machines.certificates(), NOW)
 
 
+def test_a_share_goes_only_to_another_machine_and_is_taken_only_from_its_holder(machines):
+    further = identity_of(machines.laptop, "laptop/2")
+    desk, there = machines.desk.administration(), {**machines.certificates(), "laptop/2": further.certificate}
+    for decide, name, complaint in (
+        (desk.give_authority, "lamp", "no node is called 'lamp'"),
+        (desk.give_authority, "laptop/2", "give it to laptop"),
+        (desk.give_authority, "desk", "it needs no share"),
+        (desk.take_authority, "desk", "that cannot be taken back"),
+        (desk.take_authority, "vault", "has no share in the authority"),
+    ):
+        with pytest.raises(UsageError, match=complaint):
+            decide(name, there, NOW)
+    assert machines.desk.rulings().data() == ()
+
+
 def test_what_a_lost_share_has_signed_is_void_but_for_what_the_founder_confirms(
     machines: Machines, tmp_path: Path
 ) -> None:
