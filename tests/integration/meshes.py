@@ -6,7 +6,7 @@ import asyncio
 import functools
 import gc
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 import zmesh
 from zmesh import NetworkConfig
 from zmesh.config import PRESETS, Preset, Timings
+from zmesh.control.thread import GOODBYE_S
 from zmesh.messaging.link import Link
 from zmesh.node import Node
 from zmesh.statistics import Counters
@@ -115,9 +116,21 @@ class Mesh:
     ) -> None:
         async with AsyncExitStack() as stack:
             for node in self.nodes:
-                stack.push_async_callback(node.leave_network)
+                stack.push_async_callback(self._leave, node)
                 if kind is None and node.is_joined:
                     stack.callback(_check_health, node)
+
+    async def _leave(self, node: zmesh.AgentNetwork) -> None:
+        """A node that does not know yet that another one has left tries for ``GOODBYE_S`` to say goodbye to it."""
+        running = {other.node_id for other in self.nodes if other.is_joined}
+
+        def knows() -> bool:
+            gone = {other.config.node_id for other in self.nodes} - running
+            return not node.is_joined or gone.isdisjoint(record.node_id for record in node.registry.records_up())
+
+        with suppress(TimeoutError):
+            await asyncio.wait_for(until(knows, "it knows who has left"), GOODBYE_S)
+        await node.leave_network()
 
     def network(self, node_id: str | None, **settings: Any) -> zmesh.AgentNetwork:
         """A node that has not joined yet."""
