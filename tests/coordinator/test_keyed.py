@@ -112,6 +112,21 @@ async def test_agents_end_with_the_lease_of_their_node_and_their_requests_say_so
     assert [what for what, _ in clerks.events] == ["made", "begun", "begun", "made", "begun"]
 
 
+@pytest.mark.parametrize("key", ["key", "other"])
+@directed
+async def test_a_request_that_no_agent_has_begun_outlasts_the_lease(mesh, key):
+    clerks, _, first = Clerks(mesh), await hub_of(mesh), await mesh.node("first")
+    agents = await clerks.offer(first, ttl_s=3.0)
+    await ask(first, agents)
+    with mesh.partition("first"):
+        await asyncio.sleep(TRUST_S)
+        asking = first.call(agents.request, key, timeout_s=20.0)
+        await asyncio.sleep(3.5)
+        assert clerks.events.count(("begun", "first")) == 1
+    assert (await asking).payload == b"first"
+    assert clerks.events[-2:] == [("made", "first"), ("begun", "first")]
+
+
 @directed
 async def test_a_request_waits_for_the_next_owner_if_the_last_one_is_dead(mesh):
     clerks = Clerks(mesh)

@@ -1,4 +1,4 @@
-"""What a drain waits for, and who may ask for one, on the virtual clock."""
+"""What a drain waits for, who may ask for one, and what counts as a partition, on the virtual clock."""
 
 import asyncio
 
@@ -37,6 +37,13 @@ async def test_only_who_administers_the_mesh_drains_another_node_or_ends_that(me
         await b.call(b.network.end_maintenance, "a")
     assert not await a.call(a.network.drain, 1.0, node_id="b")
     assert status_of(a) is status_of(b) is zmesh.NodeStatus.MAINTENANCE
+    await a.call(a.network.end_maintenance, "b")
+    assert status_of(b) is zmesh.NodeStatus.ACTIVE
+
+
+@pytest.mark.parametrize("kind", zmesh.Unfinished.__struct_fields__)
+def test_any_kind_of_unfinished_work_is_unfinished(kind):
+    assert zmesh.Unfinished(**dict.fromkeys(zmesh.Unfinished.__struct_fields__, 0) | {kind: 1})
 
 
 @directed
@@ -71,6 +78,8 @@ async def send_to_a_paused_node(mesh):
 @directed
 async def test_a_drain_waits_until_peers_have_what_was_sent(mesh):
     a, _ = await send_to_a_paused_node(mesh)
+    await mesh.node("c")  # which has all that was sent to it
+    await a.call(a.network.ping, "c")
     left = await a.call(a.network.drain, 1.5)
     assert (bool(left), left.unacknowledged) == (True, 1)
     mesh.resume("b")
@@ -110,3 +119,15 @@ async def test_a_client_that_falls_silent_is_no_partition_and_a_node_is(mesh):
         assert ([node.node_id for node in status.missing], status.since_ms) == (["b"], pytest.approx(cut_ms, abs=500))
     await mesh.until(lambda: a.coordinator.status().is_whole and b.coordinator.status().is_whole, 10.0)
     assert a.coordinator.status().since_ms > cut_ms + 1000
+
+
+@directed
+async def test_a_partition_is_as_old_as_the_first_silence_in_it(mesh):
+    a, _, _, _ = [await mesh.node(name) for name in "abcd"]
+    cut_ms = a.host.wall_ms
+    mesh.power_off("b")
+    await asyncio.sleep(3.0)
+    assert a.coordinator.status().is_whole, "one machine has lost its power"
+    mesh.power_off("c")
+    await mesh.until(lambda: a.coordinator.status().missing, 4.0)
+    assert a.coordinator.status().since_ms == pytest.approx(cut_ms, abs=500)

@@ -100,6 +100,19 @@ async def test_a_node_that_offers_work_later_clears_the_place_of_a_dead_holder(m
 
 
 @directed
+async def test_a_node_that_was_in_a_minority_takes_over_once_it_can_tell_who_is_dead(mesh):
+    work, _ = Work(mesh), await hub_of(mesh)
+    first, second = await mesh.node("first"), await mesh.node("second")
+    for node in (first, second):
+        await work.offer(node, ttl_s=50.0)
+    await asyncio.sleep(6.0)  # all three become voters
+    with mesh.partition("second"):
+        await mesh.until(lambda: second.coordinator.status().has_majority is False, 5.0)
+        mesh.kill("first")
+    await work.until_begun("first", "second", within_s=15.0)
+
+
+@directed
 async def test_stopped_work_moves_on_as_soon_as_it_has_ended_and_no_sooner(mesh):
     work = Work(mesh, ending_s=1.0)
     first, held, _ = await holder_and_next(mesh, work)

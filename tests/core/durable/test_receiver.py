@@ -22,6 +22,7 @@ from zmesh.core.durable import (
     MakeDeadLetter,
     ReceiverEffect,
     StreamKey,
+    parts_by_attempts,
 )
 from zmesh.errors import InternalError
 
@@ -497,3 +498,65 @@ def test_a_message_that_expired_while_the_process_was_down_is_dropped(machine: D
 def test_a_row_beyond_the_last_of_its_stream_is_our_bug(machine: DurableReceiver) -> None:
     with pytest.raises(InternalError, match="beyond the last"):
         machine.restore(0.0, {STREAM: 7}, [row(8)])
+
+
+# -- several things at once --------------------------------------------------------------------------------------------
+
+
+def test_each_message_with_attempts_is_restored_as_a_run_by_itself() -> None:
+    parts = parts_by_attempts(InboxRun(STREAM, 1, 6), {2: 3, 3: 1, 5: 2})
+    expected = [(1, 1, 0), (2, 2, 3), (3, 3, 1), (4, 4, 0), (5, 5, 2), (6, 6, 0)]
+    assert [(part.first, part.last, part.attempts) for part in parts] == expected
+
+
+
+
+def test_a_failed_commit_takes_back_nothing_that_was_judged_before_it(machine: DurableReceiver) -> None:
+    assert [judge(machine, number, number - 1) for number in (1, 2, 3)] == ["new"] * 3
+    machine.undo(0.0, [row(2)])
+    assert machine.accepted(STREAM) == 1
+    machine.stored(0.0, [row(1)])
+    assert judge(machine, 2, 1) == "new"
+
+
+def test_the_stream_goes_on_behind_a_damaged_run(machine: DurableReceiver) -> None:
+    keep(machine, row(1, expires_at=5.0), row(2))
+    machine.serve(0.0, AGENT, 1)
+    assert handed_out(machine.lost(0.0, row(1))) == [2]
+    assert machine.handle_timeout(5.0) == ()
+
+
+def test_a_replayed_letter_comes_last_and_is_counted_first(machine: DurableReceiver) -> None:
+    keep(machine, row(2))
+    machine.readmit(0.0, [row(1)])
+    assert handed_out(machine.serve(0.0, AGENT, 1)) == [2]
+    assert handled(machine, 0.0, row(2))[-1] == DeliverRun(row(1), 1, must_count_first=True)
+
+
+def test_the_rest_of_a_run_is_handed_out_until_its_expiry(machine: DurableReceiver) -> None:
+    run = InboxRun(STREAM, 1, 2, 2, expires_at=5.0)
+    machine.restore(0.0, {STREAM: 2}, [run])
+    machine.serve(0.0, AGENT, 1)
+    assert handed_out(machine.handled(4.9, run, 1)) == [2]
+
+
+def test_a_head_waits_for_its_next_attempt_although_a_message_behind_it_expires(machine: DurableReceiver) -> None:
+    keep(machine, row(1), row(2, expires_at=0.01))
+    machine.serve(0.0, AGENT, 1)
+    machine.failed(0.0, row(1), "not now")
+    assert machine.handle_timeout(0.01) == (DeleteMessages((row(2, expires_at=0.01),), Cause.EXPIRED),)
+
+
+def test_a_head_without_attempts_does_not_wait_for_those_of_a_later_message(machine: DurableReceiver) -> None:
+    machine.restore(0.0, {STREAM: 2}, [row(1), row(2, attempts=5)])
+    assert handed_out(machine.serve(0.0, AGENT, 1)) == [1]
+
+
+def test_tidying_the_timers_drops_none_that_is_still_needed(machine: DurableReceiver) -> None:
+    other = STREAM._replace(to_agent=AGENT + 1)
+    keep(machine, row(1, other, expires_at=7.0))
+    machine.serve(0.0, AGENT, 1)
+    for number in range(1, 200):
+        keep(machine, row(number, expires_at=9.0))
+        handled(machine, 0.0, row(number))
+    assert run_until_it_does(machine) == (7.0, (DeleteMessages((row(1, other, 7.0),), Cause.EXPIRED),))

@@ -462,3 +462,66 @@ def test_every_message_ends_once_and_the_nodes_see_them_in_order(actions: list[t
     assert sorted(around.ended) == list(range(1, around.number + 1))
     machine = around.machine
     assert machine.waiting == machine.out_bytes("b") == machine.out_bytes("c") == 0
+
+
+# -- several things at once --------------------------------------------------------------------------------------------
+
+
+def test_an_agent_is_kept_while_any_of_its_streams_has_messages_out(machine: DurableSender) -> None:
+    machine.append(0.0, [(run(1), 10, None), (run(1, priority=2), 10, None)])
+    machine.kept(0.0, "b", [(AGENT, 2, 1)])
+    machine.forget_idle()
+    assert (list(machine.agents), machine.has_left(AGENT)) == ([AGENT], False)
+    assert forgotten(machine.kept(0.0, "b", [(AGENT, PRIORITY, 1)]), Cause.KEPT) == [1]
+    machine.forget_idle()
+    assert append(machine, 2) == [], "its node is forgotten with it"
+
+
+def test_a_message_that_comes_back_before_its_expiry_waits_until_then(machine: DurableSender) -> None:
+    append(machine, 1, expires_at=5.0)
+    machine.place(0.0, AGENT, None)
+    assert machine.lost(1.0, "b") == ()
+    assert forgotten(machine.handle_timeout(5.0), Cause.EXPIRED) == [1]
+
+
+def test_a_late_answer_ends_what_waits_again_and_has_not_expired(machine: DurableSender) -> None:
+    append(machine, 1, expires_at=5.0)
+    append(machine, 2, expires_at=2.0)
+    append(machine, 3, expires_at=5.0)
+    machine.place(0.0, AGENT, None)
+    machine.lost(1.0, "b")
+    assert forgotten(machine.handle_timeout(2.0), Cause.EXPIRED) == [2]
+    assert forgotten(machine.kept(3.0, "b", [(AGENT, PRIORITY, 3)]), Cause.KEPT) == [1, 3]
+    assert (machine.handle_timeout(5.0), machine.waiting) == ((), 0)
+
+
+def test_a_waiting_message_that_is_withdrawn_neither_expires_nor_makes_room(machine: DurableSender) -> None:
+    machine.limit(0.0, AGENT, 1)
+    append(machine, 1, 2, 3, expires_at=5.0)
+    before = machine.out_bytes("b")
+    assert (machine.withdraw(0.0, run(2)), machine.out_bytes("b")) == ((), before)
+    assert forgotten(machine.handle_timeout(5.0), Cause.EXPIRED) == [3]
+
+
+def test_what_waits_for_the_window_is_not_posted_to_a_node_that_its_agent_has_left(machine: DurableSender) -> None:
+    machine.place(0.0, AGENT + 1, "b")
+    machine.append(0.0, [(run(1, AGENT + 1), WINDOW_BYTES, None)])
+    assert append(machine, 1) == []
+    machine.place(0.0, AGENT, None)
+    assert numbers(machine.kept(0.0, "b", [(AGENT + 1, PRIORITY, 1)])) == []
+
+
+def test_an_answer_for_an_agent_that_has_gone_makes_room_for_others(machine: DurableSender) -> None:
+    machine.place(0.0, AGENT + 1, "b")
+    machine.append(0.0, [(run(5, AGENT + 1), WINDOW_BYTES, None)])
+    append(machine, 1)
+    machine.place(0.0, AGENT + 1, None)
+    assert numbers(machine.kept(0.0, "b", [(AGENT + 1, PRIORITY, 5)])) == [1]
+
+
+def test_messages_that_have_expired_while_they_waited_for_the_window_are_passed_over(machine: DurableSender) -> None:
+    machine.append(0.0, [(run(1), WINDOW_BYTES, None)])
+    append(machine, 2, expires_at=1.0)
+    machine.handle_timeout(1.0)
+    assert numbers(machine.kept(2.0, "b", [(AGENT, PRIORITY, 1)])) == []
+    assert (numbers(append(machine, 3, now=2.0)), machine.waiting) == ([3], 0)

@@ -234,3 +234,12 @@ def test_a_stream_is_suspended_while_a_handler_has_its_last_run_and_not_when_it_
     assert machine.suspend(0.0, STREAM, 10.0)
     machine.handled(0.0, handing_out.run, 5)
     assert not machine.suspend(0.0, STREAM, 10.0)
+
+
+def test_a_run_that_is_left_whole_stays_and_one_that_has_expired_does_not_return() -> None:
+    machine = DurableReceiver(random.Random(1))
+    runs = [InboxRun(STREAM, 1, 1, 1), InboxRun(STREAM, 2, 3, 3, expires_at=1.0)]
+    machine.restore(0.0, {STREAM: 3}, runs)
+    machine.handle_timeout(1.0)
+    assert machine.share(2.0, STREAM, 3, [(1, 2)], always) == ()
+    assert handed_out(machine.serve(2.0, AGENT, 1)) == [(1, 1)]
