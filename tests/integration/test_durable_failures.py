@@ -172,6 +172,24 @@ async def test_a_damaged_message_is_told_of_and_counted_and_the_others_go_on(hom
         await until(lambda: outbox.held_bytes == outbox.machine.out_bytes("a") == 0, "nothing is out")
 
 
+@in_loop
+async def test_a_message_that_is_damaged_at_its_receiver_fails_and_the_next_is_handled(home: Path) -> None:
+    handler = Handler()
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        seven, _ = await agents(a, b)
+        damaged, sound = [await seven.send(9, payload, durable=True) for payload in (b"damaged", b"sound")]
+        await sound.delivered(PATIENCE_S)
+        await b.leave_network()
+        with closing(sqlite3.connect(journal_of(home, "b"))) as connection, connection:
+            connection.execute("UPDATE inbox SET payload = x'00' WHERE row = (SELECT min(row) FROM inbox)")
+        b = await mesh.node("b")
+        await b.register_agent(9, handler=handler)
+        await sound.handled(PATIENCE_S)
+        assert (damaged.cause, handler.done) == ("damaged", [b"sound"])
+        assert (b.statistics().lost_damaged, b.statistics().durable_inbox_bytes) == (1, 0)
+
+
 async def _letters_after_a_failure(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The sizes of what a process finds among its dead letters, if the one before failed at first to write them."""
     delete, failures = InboxTable.delete, [zmesh.JournalError("the disk is full")]

@@ -509,8 +509,6 @@ def test_each_message_with_attempts_is_restored_as_a_run_by_itself() -> None:
     assert [(part.first, part.last, part.attempts) for part in parts] == expected
 
 
-
-
 def test_a_failed_commit_takes_back_nothing_that_was_judged_before_it(machine: DurableReceiver) -> None:
     assert [judge(machine, number, number - 1) for number in (1, 2, 3)] == ["new"] * 3
     machine.undo(0.0, [row(2)])

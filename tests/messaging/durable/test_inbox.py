@@ -36,7 +36,7 @@ async def letters_of(node):
 
 @directed
 async def test_what_cannot_be_stored_is_not_called_kept_takes_no_room_and_comes_again(mesh):
-    (sender, b), worker = await pair(mesh), Worker()
+    (sender, b), worker = await pair(mesh, durable_inbox_limit_bytes=1), Worker()  # one Post at a time
     await b.agent(9, handler=worker)
     await sender.handled(await sender.send(9, b"first"))
     await asyncio.sleep(0.5)
@@ -60,6 +60,7 @@ async def test_a_node_whose_journal_cannot_be_made_stores_the_messages_when_it_c
     await b.agent(9, handler=worker)
     receipt = await sender.send(9, b"first")
     await mesh.until(lambda: b.incidents("journal_failed"), 2.0)
+    assert "cannot be stored here now" in str(await sender.why(receipt))
     free_disk(b)
     await sender.handled(receipt, within_s=8.0)
     assert worker.done == [b"first"]
@@ -216,6 +217,7 @@ async def test_ends_that_cannot_be_written_are_written_later(mesh):
     await sender.node.call(receipts[0].delivered, 2.0)
     fill_disk(b)
     await sender.handled(receipts[1])
+    assert "cannot be deleted yet" in "".join(b.incidents("journal_failed"))
     free_disk(b)
     await asyncio.sleep(1.5)
     await b.start()
@@ -377,3 +379,27 @@ async def test_a_letter_that_cannot_be_stored_for_another_agent_is_kept(mesh):
     assert (await letters_of(b), b.statistics.durable_outbox_bytes) == (letters, 0)
     await b.call(b.network.replay_dead_letters, [letters[0].letter], to=10)
     assert (await letters_of(b), b.statistics.durable_outbox_bytes) == (letters[1:], len(b"bad 0"))
+
+
+# -- what became of a message ------------------------------------------------------------------------------------------
+
+
+@directed
+async def test_a_node_calls_a_message_handled_only_if_it_knows_that(mesh):
+    sender, b = await pair(mesh, durable_attempts=1)
+    await b.agent(9, handler=Worker(pause_s=0.5))
+    await sender.knows(9)
+    done, expired, failed = await sender.send(9), await sender.send(9, ttl_ms=200), await sender.send(9, b"bad")
+    await mesh.until(lambda: b.statistics.lost_dead_letter, 2.0)
+    mesh.kill("a")
+
+    async def state_of(message_id):
+        report = await b.call(node_of(b.network).durable.report_of, message_id)
+        return report and report.state.value
+
+    of_another_journal = f"{'0' * 12}:{done.message_id.partition(':')[2]}"
+    ids = [done.message_id, expired.message_id, failed.message_id, of_another_journal, "no id"]
+    assert [await state_of(message_id) for message_id in ids] == ["handled", None, "failed", None, None]
+    await asyncio.sleep(0.5)
+    await b.start()  # and forgets its losses
+    assert [await state_of(message_id) for message_id in ids] == ["delivered", "delivered", "failed", None, None]

@@ -160,6 +160,8 @@ def test_autocommit_without_a_transaction_is_refused(connection: sqlite3.Connect
     connection.isolation_level = None
     with pytest.raises(zmesh.UsageError, match="execute BEGIN first"):
         zmesh.once(connection, MESSAGE)
+    connection.execute("BEGIN")
+    assert zmesh.once(connection, MESSAGE)
 
 
 # -- the journal of a stopped node -------------------------------------------------------------------------------------
@@ -173,16 +175,16 @@ async def test_the_journal_of_a_stopped_node_is_read_and_changed_by_number_and_b
     async with Mesh(tmp_path) as mesh:
         a = await mesh.node("a", durable_attempts=1)
         seven = await a.register_agent(7, handler=fail)
-        sent = await asyncio.gather(*(seven.send(to, b"x", durable=True) for to in (7, 7, 7, 7, 8, 9, 9)))
+        sent = await asyncio.gather(*(seven.send(to, b"x", durable=True) for to in (7, 7, 7, 7, 8, 9, 9, 10)))
         await until(lambda: a.statistics().lost_dead_letter == 4, "those to itself have failed")
     path = tmp_path / "default" / "nodes" / "a" / "messages.sqlite"
     with zmesh.StoredDeadLetters(path) as journal:
         first, second, third, fourth = journal.all()
         assert (journal.replay([first.letter]), journal.replay([second.letter], to=9)) == (1, 1)
         assert (journal.purge([]), journal.purge([third.letter]), journal.all()) == (0, 1, [fourth])
-        assert journal.waiting() == {8: 1, 9: 3}
-        assert (journal.purge_waiting(9), journal.waiting()) == (3, {8: 1})
+        assert journal.waiting() == {8: 1, 9: 3, 10: 1}
+        assert (journal.purge_waiting(9), journal.waiting()) == (3, {8: 1, 10: 1})
     reports = [report_from_journal(path, receipt.message_id) for receipt in sent[:5]]
     assert [report and report.state.value for report in reports] == ["delivered", None, None, "failed", "queued"]
     with zmesh.StoredDeadLetters(path) as journal:
-        assert (journal.purge(), journal.purge_waiting(), journal.all(), journal.waiting()) == (1, 1, [], {})
+        assert (journal.purge(), journal.purge_waiting(), journal.all(), journal.waiting()) == (1, 2, [], {})

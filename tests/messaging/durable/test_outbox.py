@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import zmesh
+from tests.integration.meshes import node_of
 from tests.testing.directed import directed
 from zmesh import MessagePriority, MessageState, MessageType
 from zmesh.core.shared_work import ABSENT_S
@@ -75,6 +76,10 @@ class Sender:
 
     async def why(self, receipt):
         return await self.node.call(self.node.network.why, receipt.message_id)
+
+    def work_of(self, *agent_ids):
+        """How many unfinished messages of each agent count when one is chosen."""
+        return [node_of(self.node.network).durable.work_of(agent_id) for agent_id in agent_ids]
 
     @property
     def held_bytes(self):
@@ -347,7 +352,7 @@ async def work_at_b(mesh, worker, count=4, **settings):
 @directed
 async def test_work_stays_with_an_agent_that_is_there_however_slow_it_is(mesh):
     sender, receipts, _, _, other = await work_at_b(mesh, Worker(pause_s=1.5), durable_takeover_s=1.0)
-    assert sender.held_bytes == 4, "the sender keeps it too"
+    assert (sender.held_bytes, sender.work_of(8, 9)) == (4, [0, 4]), "the sender keeps it too"
     await sender.handled(*receipts)
     await asyncio.sleep(0.1)
     assert (other.begun, sender.held_bytes) == ([], 0)
@@ -363,7 +368,7 @@ async def test_what_a_silent_node_has_not_done_moves_after_the_time_of_takeover(
     assert [(each.payload, each.message_id) for each in other.messages] == [
         (b"%d" % at, receipts[at].message_id) for at in (2, 3)
     ]
-    assert sender.held_bytes == 0
+    assert (sender.held_bytes, sender.work_of(8, 9)) == (0, [0, 0])
     await asyncio.sleep(0.5)
     await sender.node.start()
     assert sender.held_bytes == 0, "neither row is left in the journal"
@@ -442,7 +447,8 @@ async def test_work_that_a_node_has_lost_with_its_disk_is_sent_again(mesh):
     await b.start()
     await b.agent(9, ["work"], handler=(again := Worker()))
     await sender.handled(*receipts, within_s=8.0)
-    assert (again.done, other.begun) == (numbers(4), [])
+    await asyncio.sleep(0.1)
+    assert (again.done, other.begun, sender.work_of(9)) == (numbers(4), [], [0])
 
 
 @directed
@@ -493,3 +499,45 @@ async def test_work_that_is_being_given_to_another_agent_is_not_lost_if_the_firs
     await sender.handled(*receipts)
     await mesh.until(lambda: not b.statistics.durable_inbox_bytes, 1.0)
     assert (other.done, again.begun, stores) == (numbers(4), [], [])
+
+
+@directed
+async def test_work_that_ends_while_it_is_being_moved_is_not_done_again(mesh, monkeypatch):
+    sender, receipts, _, _, other = await work_at_b(mesh, worker := Worker(pause_s=1.0), durable_takeover_s=0.5)
+    append, stores = OutboxTable.append, []
+    monkeypatch.setattr(OutboxTable, "append", lambda *arguments: stores.append(arguments))  # a slow disk
+    with mesh.partition("b"):
+        await mesh.until(lambda: stores and len(worker.done) == 4, 5.0)
+    await sender.handled(*receipts)
+    await asyncio.sleep(0.1)
+    await sender.node.call(append, *stores.pop())
+    await asyncio.sleep(1.0)
+    assert (other.begun, sender.held_bytes, sender.work_of(8, 9)) == ([], 0, [0, 0])
+    await sender.node.start()
+    assert sender.held_bytes == 0
+
+
+@directed
+async def test_work_that_a_silent_node_may_have_stored_waits_for_the_takeover_too(mesh):
+    a, b, other = await mesh.node("a", durable_takeover_s=3.0), await mesh.node("b"), Worker()
+    sender = await Sender.on(a)
+    await b.agent(9, ["work"], handler=Worker())
+    await sender.knows(9)
+    await sender.handled(await sender.send(WORK))
+    mesh.power_off("b")
+    receipt = await sender.send(WORK)
+    await a.agent(8, ["work"], handler=other)
+    assert await mesh.until(lambda: other.begun, 7.0) > 4.5  # two seconds pass before it counts as silent
+    await sender.handled(receipt)
+
+
+@directed
+async def test_work_that_could_not_be_moved_is_moved_when_the_disk_has_room(mesh):
+    sender, receipts, b, nine, other = await work_at_b(mesh, None)
+    fill_disk(sender.node)
+    await b.call(nine.close)
+    await asyncio.sleep(ABSENT_S + 1.5)
+    assert (other.begun, sender.held_bytes) == ([], 4)
+    free_disk(sender.node)
+    await sender.handled(*receipts)
+    assert other.done == numbers(4)

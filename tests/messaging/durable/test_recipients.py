@@ -32,6 +32,7 @@ async def copies(sender, group=GROUP):
         await sender.publish(group)
     except zmesh.UnknownAgent:
         return 0
+    assert sender.node.statistics.durable_stored > before, "a message to nobody is refused"
     return sender.node.statistics.durable_stored - before
 
 
@@ -116,6 +117,42 @@ async def test_changes_of_members_count_at_once_and_after_a_restart(mesh):
 
 
 @directed
+async def test_members_here_count_as_they_join_and_leave_and_those_of_a_restarted_node_are_asked_for(mesh):
+    sender, a, b = await pair(mesh)
+    await member(b, 9)
+    assert await copies(sender) == 1
+    eight = await member(a, 8)
+    assert await copies(sender) == 2
+    await a.call(eight.leave_group, GROUP)
+    assert await copies(sender) == 1
+    await b.start()
+    await member(b, 10)
+    assert await copies(sender) == 2
+
+
+@directed
+async def test_a_node_that_does_not_name_its_members_is_waited_for_once(mesh):
+    sender, a, b = await pair(mesh)
+    await member(a, 8)
+    await member(b, 9)
+    with mesh.paused("b"):
+        await copies(sender)
+        began = mesh.now
+        await copies(sender)
+        assert mesh.now - began < 0.1
+
+
+@directed
+async def test_under_a_policy_plain_members_and_those_of_queues_get_their_copies(mesh):
+    sender, a, b = await pair(mesh)
+    await a.call(a.network.apply_policy, b'[all]\nmay.publish-to = ["jobs"]\nmay.subscribe-to = ["jobs", "news"]\n')
+    await member(b, 9)
+    await b.call((await member(b, 10, queue=QUEUE)).join_group, "news", queue=QUEUE)
+    await sender.handled(await sender.publish(GROUP))
+    assert b.statistics.durable_handled == 2
+
+
+@directed
 async def test_a_member_that_a_new_policy_forbids_gets_no_copies(mesh):
     sender, a, b = await pair(mesh)
     await member(a, 8)
@@ -174,6 +211,19 @@ async def test_a_member_with_a_random_id_gets_copies_while_it_is_cut_off_and_non
     assert await copies(sender) == 0
 
 
+@directed
+async def test_a_copy_for_a_member_with_a_random_id_expires_within_hours(mesh):
+    sender, a, b = await pair(mesh)
+    for agent_id in (9, None):
+        await member(b, agent_id)
+    await sender.handled(await sender.publish(GROUP))
+    mesh.power_off("b")
+    assert await copies(sender) == 2
+    a.host.clock.step_wall(2 * HOUR_S)
+    await a.start()
+    assert a.statistics.lost_expired == 1
+
+
 # -- queues ------------------------------------------------------------------------------------------------------------
 
 
@@ -188,6 +238,7 @@ async def test_a_member_that_is_stuck_has_little_in_advance_and_others_do_the_re
     await member(a, 8, quick, queue=QUEUE)
     await asyncio.sleep(3.0)
     assert sorted(quick.done, key=int) == numbers(20 - LEAST_AHEAD, LEAST_AHEAD)
+    assert sender.work_of(8, 9) == [0, LEAST_AHEAD]
 
 
 @directed
@@ -233,5 +284,33 @@ async def test_a_publisher_that_leaves_gives_members_all_that_waits(mesh):
     await member(b, 9, Worker(stuck_at=b"0"), queue=QUEUE)
     for payload in numbers(20):
         await sender.publish(GROUP, payload)
+    began = mesh.now
     await a.leave()
-    assert b.statistics.durable_kept == 20
+    assert (b.statistics.durable_kept, mesh.now - began < 1.0) == (20, True)
+
+
+@directed
+async def test_messages_to_a_queue_without_members_wait_for_the_first_that_comes(mesh):
+    sender, a, b = await pair(mesh)
+    nine = await member(b, 9, queue=QUEUE)
+    await sender.handled(await sender.publish(GROUP))
+    await go_away(mesh, b, nine, sender)
+    sending = a.call((await sender.publish(GROUP, b"waits")).sent)
+    await member(a, 8, other := Worker(), queue=QUEUE)
+    assert (sending.done(), other.done) == (True, [b"waits"])
+    await b.start()
+    await member(b, 9, back := Worker(), queue=QUEUE)
+    await sender.handled(*await sender.together(9, [b"new"]))
+    assert back.done == [b"new"]
+
+
+@directed
+async def test_a_publisher_that_leaves_does_not_wait_for_members_that_are_away(mesh):
+    sender, a, b = await pair(mesh)
+    nine = await member(b, 9, queue=QUEUE)
+    await sender.handled(await sender.publish(GROUP))
+    await go_away(mesh, b, nine, sender)
+    await sender.publish(GROUP)
+    began = mesh.now
+    await a.leave()
+    assert mesh.now - began < 1.0
