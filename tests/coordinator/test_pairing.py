@@ -15,6 +15,7 @@ from zmesh.coordinator import pairing
 from zmesh.coordinator.pairing import Greeting, JoinRequest, NearbyMesh, Pairing, PairingListener, ask_to_join
 from zmesh.discovery.addresses import Announcement
 from zmesh.errors import InvitationError
+from zmesh.incidents import IncidentLog
 from zmesh.testing import World, direct
 
 HOST = "127.0.0.1"
@@ -171,7 +172,7 @@ class Desk:
             is_alone=lambda: is_alone,
             invite=lambda: "zmesh1.secret",
             update_pairing_port=self._announce,
-            report=self.reports.append,
+            incidents=IncidentLog(self.reports.append),
             least_wait_s=PATIENCE_S,
         )
 

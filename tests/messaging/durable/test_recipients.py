@@ -145,7 +145,9 @@ async def test_a_node_that_does_not_name_its_members_is_waited_for_once(mesh):
 @directed
 async def test_under_a_policy_plain_members_and_those_of_queues_get_their_copies(mesh):
     sender, a, b = await pair(mesh)
-    await a.call(a.network.apply_policy, b'[all]\nmay.publish-to = ["jobs"]\nmay.subscribe-to = ["jobs", "news"]\n')
+    await a.call(
+        a.network.apply_policy, b'[everyone]\nmay.publish-to = ["jobs"]\nmay.subscribe-to = ["jobs", "news"]\n'
+    )
     await member(b, 9)
     await b.call((await member(b, 10, queue=QUEUE)).join_group, "news", queue=QUEUE)
     await sender.handled(await sender.publish(GROUP))
