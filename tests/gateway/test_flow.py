@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.meshes import in_loop
 from zmesh import UsageError
-from zmesh.gateway.flow import BUFFER_BYTES, ClientGone, ResumeBuffer, StreamWindow
+from zmesh.gateway.flow import BUFFER_BYTES, SENT_TOGETHER_BYTES, ClientGone, ResumeBuffer, StreamWindow
 from zmesh.gateway.protocol import CODECS, JSON_PROTOCOL
 
 
@@ -100,3 +100,15 @@ async def test_a_sender_waits_at_a_full_buffer_until_the_client_acknowledges_or_
     buffer.close() if has_gone else buffer.acknowledge(1)
     await asyncio.sleep(0)
     assert isinstance(waiting.exception(), ClientGone) is has_gone
+
+
+@in_loop
+async def test_ops_are_sent_in_messages_of_a_limited_size_and_uncounted_ones_not_again():
+    buffer, sent = ResumeBuffer(CODECS[JSON_PROTOCOL]), asyncio.Queue()
+    buffer.add_uncounted("for the connection before")
+    for _ in range(3):
+        buffer.add("x" * (SENT_TOGETHER_BYTES // 2))
+    buffer.resume(0)
+    buffer.connect(sent.put)
+    await asyncio.sleep(0)
+    assert [len(sent.get_nowait()["text"].split("\n")) for _ in range(sent.qsize())] == [2, 1]

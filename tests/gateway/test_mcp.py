@@ -391,3 +391,15 @@ async def test_an_assistant_finds_agents_publishes_and_reads_shared_values(desk)
     assert await told(desk, bob, "get", key="door") == {"result": {"versioned": "1234"}}
     assert "no agent has the capability 'fly' now" in await told(desk, bob, "send", to="fly", text="")
     assert "there is no tool 'fly'" in await told(desk, bob, "fly")
+
+
+@at_desk
+async def test_a_tool_is_cancelled_when_its_caller_disconnects(desk):
+    bob = desk.token("bob")
+    reading = desk.begin("POST", "/mcp", bob, call_of("read", wait_s=60))
+    await asyncio.sleep(1.0)
+    reading.said.put_nowait({"type": "http.disconnect"})
+    await asyncio.sleep(1.0)
+    assert (await told(desk, desk.token("ada"), "send", to="bob", text="hi"))["result"].startswith("kept, and on its")
+    (message,) = (await told(desk, bob, "read", wait_s=5))["result"]
+    assert "does not wait for an answer" in await told(desk, bob, "answer", message=message["message"], text="")

@@ -304,6 +304,28 @@ async def test_a_caller_waits_as_long_as_it_says_and_for_what_it_says(desk):
         assert (await desk.call("POST", f"/v1/{target}", token))[0] == status, target
 
 
+@at_desk
+async def test_strong_keys_and_others_are_listed_and_removed_apart(desk):
+    token = desk.token()
+    for strong in ("false", "true"):
+        await desk.call("PUT", f"/v1/state/{strong}?strong={strong}", token)
+    for strong in ("false", "true"):
+        _, listed = await desk.call("GET", f"/v1/state?strong={strong}", token)
+        assert [value["key"] for value in json.loads(listed)] == [strong]
+        assert json.loads((await desk.call("DELETE", f"/v1/state/{strong}?strong={strong}", token))[1])["was_there"]
+
+
+@at_desk
+async def test_a_stream_without_items_says_that_it_has_ended(desk):
+    async def nothing(_):
+        for item in ():
+            yield item
+
+    await desk.network.register_agent(8, handler=nothing)
+    stream = desk.begin("POST", "/v1/stream/8", desk.token())
+    assert (await stream.status(), await stream.event()) == (200, ("end", {}))
+
+
 @pytest.mark.parametrize("strong", ["false", "true"])
 @at_desk
 async def test_a_key_is_removed_when_its_time_is_over(desk, strong):

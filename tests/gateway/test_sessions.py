@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from functools import partial
 
 import pytest
 
@@ -10,7 +11,7 @@ from tests.gateway.simulated import at_desk
 from zmesh import HandlerFailed, RequestTimeout
 from zmesh.gateway import websocket
 from zmesh.gateway.access import VALID_S
-from zmesh.gateway.flow import STREAM_AHEAD
+from zmesh.gateway.flow import BUFFER_BYTES, STREAM_AHEAD
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.protocol import MAX_PAYLOAD_BYTES, MSGPACK_PROTOCOL
 from zmesh.gateway.session import UNACKNOWLEDGED
@@ -249,10 +250,24 @@ async def test_a_client_hears_how_far_an_agent_is_and_gets_no_answer_that_is_too
 
 
 @at_desk
-async def test_a_client_is_told_when_the_requester_has_given_up(desk):
+async def test_no_item_and_no_message_that_is_too_large_reaches_a_client(desk):
+    async def items(_):
+        yield bytes(MAX_PAYLOAD_BYTES + 1)
+
+    python = await desk.network.register_agent(8, handler=items)
     client = await Client(desk).begin(token=desk.token(), agent=True)
+    assert (await client.ask("stream", to="8"))["error"] == "MessageTooLarge"
+    with pytest.raises(HandlerFailed, match="a WebSocket of the gateway carries up to"):
+        await python.request(int(client.welcome["agent"]), bytes(MAX_PAYLOAD_BYTES + 1))
+
+
+@pytest.mark.parametrize("is_stream", [False, True])
+@at_desk
+async def test_a_client_is_told_when_the_requester_has_given_up(desk, is_stream):
+    client, python = await Client(desk).begin(token=desk.token(), agent=True), await desk.network.register_agent()
+    asking = (python.stream if is_stream else python.request)(int(client.welcome["agent"]), b"hi", timeout_s=1.0)
     with pytest.raises(RequestTimeout):
-        await (await desk.network.register_agent()).request(int(client.welcome["agent"]), b"hi", timeout_s=1.0)
+        await (anext(asking) if is_stream else asking)
     asked = await client.next()
     assert await client.next() == {"op": "cancel", "id": asked["id"]}
     await client.send(op="answer", id=asked["id"], text="too late")
@@ -314,3 +329,52 @@ async def test_a_stream_of_a_client_fails_if_it_does_not_wait_for_its_reader(des
     with pytest.raises(HandlerFailed, match="wait for 'taken'"):
         await asyncio.wait_for(reading, 1.0)
     assert len(items) == count
+
+
+# -- subscriptions and shared state ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("name", "told"), [("presence", "change"), ("watch", "value"), ("join", "missed")])
+@at_desk
+async def test_news_wait_while_a_client_has_not_acknowledged_a_full_buffer(desk, name, told):
+    client = await Client(desk).begin(token=desk.token())
+    await client.send(op=name, id=100, **({"group": "news"} if name == "join" else {}))
+    await asyncio.sleep(MOMENT_S)
+    await client.so_far()
+    await client.send(op="ack", count=client.received)
+    await client.ask("request", to="shout", text="x" * BUFFER_BYTES)
+    await (await desk.network.register_agent()).publish("news", b"")
+    await desk.network.state.put("door", b"")
+    await asyncio.sleep(1.0)
+    await client.send(op="ack", count=client.received - 1)  # which makes no room
+    assert await client.so_far() == []
+    await client.send(op="ack", count=client.received)
+    assert (await client.next())["op"] == told
+
+
+@at_desk
+async def test_a_client_gets_all_that_a_key_holds(desk):
+    await desk.network.state.put("visits", b"many")
+    await desk.network.state.counter("visits").add(2)
+    found = await (await Client(desk).begin(token=desk.token())).ask("get", key="visits")
+    assert (found["text"], found["other"]) == ("many", {"counter": 2})
+
+
+@at_desk
+async def test_a_write_is_answered_only_once_it_is_on_the_disk(desk):
+    token = desk.token()
+    client, put = await Client(desk).begin(token=token), {"name": "put", "arguments": {"key": "door", "text": ""}}
+    for write in (
+        *(partial(client.ask, name, key="door") for name in ("put", "add", "delete")),
+        partial(desk.call, "PUT", "/v1/state/door", token),
+        partial(desk.call, "POST", "/v1/counter/door", token),
+        partial(desk.call, "DELETE", "/v1/state/door", token),
+        partial(
+            desk.call, "POST", "/mcp", token, json.dumps({"id": 1, "method": "tools/call", "params": put}).encode()
+        ),
+    ):
+        began = now()
+        await write()
+        answered = now()
+        await desk.network.state.flushed()
+        assert began < answered == now(), write

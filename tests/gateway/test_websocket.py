@@ -7,13 +7,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import aiohttp
 import pytest
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
 import zmesh
 from tests.gateway.clients import Client, Op
-from tests.gateway.gateways import new_token
+from tests.gateway.gateways import new_token, shown
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import AgentNetwork
 from zmesh.gateway import flow, session, websocket
@@ -318,3 +319,17 @@ async def test_who_has_shown_no_token_takes_little_memory(tmp_path: Path) -> Non
             await asyncio.gather(sending, return_exceptions=True)
         async with await Client(url).begin(token=new_token(network)) as client:
             assert (await client.ask("request", to="shout", text="x" * 1_000_000))["text"] == "X" * 1_000_000
+
+
+@in_loop
+async def test_a_gateway_that_stops_ends_its_streams_and_leaves_no_agent_behind(tmp_path):
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        async with aiohttp.ClientSession(headers=shown(new_token(network))) as client:
+            async with serving(network, ServerSettings()) as url:
+                socket = await client.ws_connect(f"{url}/v1/socket")
+                await socket.send_json({"op": "hello", "agent": True})  # the request has the token
+                assert (await socket.receive_json())["op"] == "welcome"
+                events = await client.get(f"{url}/v1/events")
+            assert network.registry.agents() == []
+            assert b"event: error" not in await events.read()  # and it was not cut off

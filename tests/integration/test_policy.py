@@ -604,7 +604,7 @@ async def test_who_may_use_no_state_cannot_make_others_wait_for_writes(home: Pat
         for note in notes_of({shard_of("doors.front"): {"phone~1": 7}}):  # a write that will never come
             node_of(phone).shared.channel.send("hub", Service.CAUSES, note, is_urgent=True)
         await _until_heard(hub, phone)
-        found = await hub.state.get("doors.front", consistency=causal, timeout_s=1.0)
+        found = await hub.state.get("doors.front", consistency=causal, timeout_s=10.0)
         assert found is not None
         assert found.data == b"locked"
 

@@ -231,6 +231,7 @@ def test_a_claim_counts_only_on_a_node_that_may_offer_it(mesh):
     mesh.tell("hub", AgentRecord(5, metadata={KEYED: "plan"}))
     assert (mesh.access.may_send("phone", 8, 1), mesh.access.may_send("hub", 5, 1)) == (False, True)
     assert (mesh.access.may_offer("phone", "plan"), mesh.access.may_offer("hub", "plan")) == (False, True)
+    assert [refusal.what for refusal in mesh.access.refusals()] == ["ask clean"]  # choosing an agent refuses nobody
 
 
 @pytest.mark.parametrize(("rule", "verdict"), [("refuse", None), ("go on", True)])
@@ -270,6 +271,7 @@ def test_only_what_the_policy_names_must_be_sealed(mesh):
     with pytest.raises(Refused, match=r"wants messages to the group 'alarms\.fire' sealed"):
         access.check_publish_openly("alarms.fire")
     access.check_publish_openly("news")
+    assert access.may_publish_openly("here", "alarms.fire")  # it was checked when it was published
 
 
 def test_an_observed_policy_wants_nothing_sealed(mesh):
@@ -355,6 +357,8 @@ def test_a_role_must_be_allowed_to_reach_every_agent_that_may_be_chosen(mesh, ac
     mesh.tell("vacuum", AgentRecord(3))
     mesh.access.install(DRIVERS)
     assert mesh.access.allows_roles(("guest", "driver"), act, target, reached) is is_allowed
+    if is_allowed:
+        mesh.access.check_roles(("driver",), act, target, reached)
     with pytest.raises(Refused, match="does not let the role guest"):
         mesh.access.check_roles(("guest",), act, target, reached)
     mesh.access.install(DRIVERS, is_observing=True)

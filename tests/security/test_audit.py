@@ -107,6 +107,32 @@ def test_a_file_of_another_log_does_not_continue_this_one(tmp_path):
     )
 
 
+@pytest.mark.parametrize(
+    ("change", "complaint"),
+    [
+        (lambda header: b"", "the file has no whole line"),
+        (lambda header: header.replace(b'"format":1', b'"format":2'), "of a newer zmesh"),
+        (lambda header: header.replace(b'"log":"', b'"log":"00'), "the first line of the file was changed"),
+    ],
+)
+def test_a_changed_first_line_is_named(founder, change, complaint):
+    write(founder, 1)
+    replace_lines(founder, [change(lines_of(founder)[0])])
+    assert complaint in problem(founder.check_audit())[1]
+
+
+def test_only_the_log_itself_can_say_that_its_beginning_was_removed(founder):
+    files = AuditFiles(founder.audit().directory.parent, limit_bytes=40_000)
+    end = files.append([entry(detail="x" * MAX_TEXT)] * 10)
+    files.append([entry(target=str(end.number))])
+    files.segments()[0].unlink()
+    assert "the log does not say that it has removed them" in problem(founder.check_audit())[1]
+    files.append([entry(event=AuditEvent.TRIMMED, target=str(end.number - 1))])
+    assert founder.check_audit().problem is not None
+    files.append([entry(event=AuditEvent.TRIMMED, target=str(end.number))])
+    assert founder.check_audit().problem is None
+
+
 def test_a_damaged_entry_neither_hides_the_others_nor_ends_the_log(founder):
     end = write(founder, 2)
     replace_lines(founder, [*lines_of(founder)[:-1], b"{damaged\n"])

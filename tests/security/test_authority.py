@@ -511,12 +511,18 @@ def test_a_join_string_is_taken_as_people_paste_it(lab: Authority) -> None:
         (["guest", "guest"], "each once"),
         ([f"role{number}" for number in range(100)], "at most"),
         (["two words"], "cannot be a role"),
-        (["r" * (MAX_ROLE_LENGTH + 1)], "cannot be a role"),
+        (["r" * (MAX_ROLE_LENGTH - 1) + "/r"], "cannot be a role"),
     ],
 )
 def test_an_invitation_gives_only_proper_roles(lab, roles, complaint):
     with pytest.raises(UsageError, match=complaint):
         lab.create_invitation(NOW, HOUR_MS, ADDRESSES, roles=roles)
+
+
+@pytest.mark.parametrize("machines", [0, 1_000_000])
+def test_an_invitation_is_for_a_limited_number_of_machines(lab, machines):
+    with pytest.raises(UsageError):
+        lab.create_invitation(NOW, HOUR_MS, ADDRESSES, machines=machines)
 
 
 def test_a_renewed_certificate_keeps_its_roles_but_no_share_in_the_authority(founder, tmp_path):

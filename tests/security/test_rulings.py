@@ -326,6 +326,38 @@ def test_what_a_lost_share_has_signed_is_void_but_for_what_the_founder_confirms(
         machines.vault.authority()
 
 
+def test_taking_one_share_back_leaves_what_another_has_signed_as_it_is(machines, tmp_path):
+    machines.share()
+    machines.desk.administration().give_authority("laptop", machines.certificates(), NOW)
+    machines.tell(machines.desk)
+    lamp, oven = (joined(machines.laptop, tmp_path / name, name) for name in ("lamp", "oven"))
+    there = machines.certificates(machines.desk, machines.vault, machines.laptop, lamp, oven)
+    machines.laptop.administration().revoke("oven", there, NOW)
+    text = b'[unknown]\nnodes = ["radio"]\nmay.publish-to = [">"]'  # a share does not know all machines
+    order = machines.laptop.administration().put_policy(text, (), NOW, is_observed=False)
+    machines.tell(machines.laptop)
+    outcome = machines.desk.administration().take_authority("vault", there, NOW)
+    assert ([ruling.name for ruling in outcome.rulings], outcome.must_join_again) == (["vault"], ())
+    assert machines.desk.rulings().policy.order == order
+
+
+def test_revoking_a_machine_twice_revokes_no_other_that_was_reinstated(machines):
+    desk = machines.desk.administration()
+    desk.revoke("vault", {}, NOW)
+    desk.reinstate("vault", NOW)
+    desk.revoke("laptop", {}, NOW)
+    with pytest.raises(UsageError, match="laptop is revoked already"):
+        desk.revoke("laptop", {}, NOW)
+
+
+def test_a_name_that_a_share_has_given_below_a_machine_signs_no_rulings(machines):
+    machines.share()
+    (ruling,) = machines.desk.administration().revoke("laptop", {}, NOW).rulings
+    sign = signer(identity_of(machines.vault, "vault/2"))
+    with pytest.raises(ProtocolViolation, match="vault/2 has no share"):
+        machines.laptop.rulings().merge([encode_ruling(ruling, *sign(signed_part(ruling)))], fail)
+
+
 def test_the_founding_key_comes_back_from_its_recovery_code(machines: Machines, tmp_path: Path) -> None:
     code = machines.desk.recovery_code()
     assert len(code.split("-")) == 14
@@ -476,3 +508,12 @@ def test_a_share_that_is_taken_back_signs_no_more_policies_and_its_last_one_stay
     vault.put_policy(b"", (), NOW + DAY_MS, is_observed=False)  # it has not heard of it
     machines.tell(machines.vault, machines.laptop)
     assert machines.laptop.rulings().policy.order.text == OPEN
+
+
+def test_machines_are_remembered_by_all_processes_of_a_home(machines):
+    one, other = machines.desk.open_rulings(), machines.desk.open_rulings()
+    assert one.away_s() == float("inf")
+    one.note_members(machines.certificates(machines.desk))
+    other.note_members({"laptop/2": identity_of(machines.laptop, "laptop/2").certificate})
+    one.note_members(machines.certificates(machines.vault))
+    assert (other.members(), other.away_s() < 3600) == (machines.certificates(), True)

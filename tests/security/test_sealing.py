@@ -156,7 +156,10 @@ def test_mistakes_are_explained(members: Members) -> None:
     with pytest.raises(UsageError, match="for 1 to 1000 nodes, not for 1001"):
         sealer.seal(DATA, ["lamp"] * (MAX_READERS + 1), "notes")
     assert members.sealer("lamp").open(sealer.seal(DATA, ["lamp"] * MAX_READERS, "notes"), "notes").data == DATA
-    for data in (b"", DATA, MAGIC, MAGIC + b"x" * 100):
+    for readers in ("lamp", 5, [7]):
+        with pytest.raises(UsageError, match="readers are names of nodes"):
+            sealer.seal(DATA, readers, "notes")
+    for data in (b"", DATA, MAGIC, MAGIC + b"x" * 100, b"x" + sealer.seal(DATA, ["desk"], "notes")[1:]):
         with pytest.raises(Refused, match="it is not sealed, or was changed"):
             sealer.open(data, "notes")
 

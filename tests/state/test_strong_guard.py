@@ -77,6 +77,7 @@ may.offer = ["account"]
         (Txn((), (Range("~lock/washing/"),)), [(LOCK, "washing")]),
         (Txn((), (Get("~leader/line/01"),)), [(LOCK, "line")]),
         (Txn((), (Range("~lock/"),)), [(LOCK, ">")]),
+        (Txn((), (Range("~work/"),)), [(LOCK, ">")]),
         (Txn((), (Get("~placement"),)), []),
         (Txn((), (Put("~placement", b""),)), [PLACING]),
         (Txn((), (Range("~work/scheduler/queue/"),)), [(LOCK, "scheduler")]),
@@ -179,3 +180,11 @@ def test_a_host_of_keyed_agents_reads_their_table_and_no_other():
     assert guard().is_allowed("sensor", submit(does(Range("~work/account/")))) is True
     assert guard().is_allowed("sensor", submit(does(Range("~work/order/")))) is False
     assert guard().is_allowed("sensor", submit(does(Get("account")))) is False
+
+
+def test_locks_need_no_seal_even_where_all_values_do():
+    access = AccessControl("hub", Everybody(), lambda node, certificate: ())
+    access.install(read_policy(b'must-be-sealed = [">"]\n[everyone]\nmay.do = "everything"'))
+    strict = StrongGuard("hub", access, lambda lease: [])
+    assert strict.is_allowed("phone", submit(enter("~lock/washing/", 5))) is True
+    assert strict.is_allowed("phone", RenewLeases(1, [5])) is True

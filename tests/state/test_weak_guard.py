@@ -149,3 +149,10 @@ def test_an_answer_to_a_read_counts_only_with_own_writes_to_allowed_keys(guard):
 def test_a_page_lists_the_writes_of_others_without_their_values(guard):
     page = ShardPage(3, 5, Context(), (0,), (KeyListing("rooms.hall", (item(OWN), item(OTHERS)), ()),), None, None)
     assert guard.admit("phone", page).keys == (KeyListing("rooms.hall", (item(OWN),), (OTHERS,)),)
+
+
+def test_an_observed_policy_takes_nothing_away():
+    access = AccessControl("hub", Everybody(), lambda node, certificate: ())
+    access.install(POLICY, is_observing=True)
+    guard, message = WeakGuard(access, lambda: 0.0, lambda shard, key: []), push("doors.front", OTHERS)
+    assert (guard.is_open, guard.admit("radio", message)) == (True, message)

@@ -96,6 +96,7 @@ def test_words_of_keys_stand_between_slashes_too() -> None:
 def test_what_begins_so(target: str, prefix: str, is_allowed: bool) -> None:
     policy = Policy((), [Grant(EVERYONE, Act.READ, target)])
     assert policy.allows_below(Actor("phone"), Act.READ, prefix) is is_allowed
+    assert not policy.allows_below(Actor("phone"), Act.WRITE, prefix)
 
 
 @pytest.mark.parametrize("seed", range(30))
