@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh import NetworkConfig
-from zmesh.config import PRESETS, Preset, Timings
+from zmesh.config import PRESETS, Timings
 from zmesh.control.thread import GOODBYE_S
 from zmesh.messaging.link import Link
 from zmesh.node import Node
@@ -73,19 +73,6 @@ def in_loop(test: Test) -> Callable[..., None]:
         run(test(**arguments), arguments.get("loop", "uvloop"))
 
     return runs
-
-
-def wait_for_subscriptions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Joining, leaving and publishing wait for a peer that stands still, and not only for 2 s."""
-    for name in ("GROUP_TIMEOUT_S", "SUBSCRIBE_TIMEOUT_S"):
-        monkeypatch.setattr(f"zmesh.messaging.groups.publishing.{name}", PATIENCE_S)
-
-
-def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nodes neither suspect a peer that stands still for a few seconds, nor go on without its subscriptions."""
-    monkeypatch.setitem(PRESETS, "lan", Preset(Timings(suspect_after_s=20.0, dead_after_s=30.0)))
-    wait_for_subscriptions(monkeypatch)
-    monkeypatch.setattr("zmesh.core.broadcast.LAG_LIMIT_S", PATIENCE_S)
 
 
 def near_size(monkeypatch: pytest.MonkeyPatch, size: int) -> None:

@@ -21,6 +21,7 @@ TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 PARENT = {"traceparent": f"00-{TRACE}-00f067aa0ba902b7-01"}
 
 
+@pytest.mark.slow
 def test_a_request_through_four_agents_with_a_killed_node_and_a_retry_is_one_trace(home: Path) -> None:
     program = ROOT / "tests" / "integration" / "traced_child.py"
     environment = os.environ | {"PYTHONPATH": str(ROOT)}
