@@ -307,6 +307,8 @@ async def test_a_connection_that_waits_for_a_marker_ends_with_its_peer(tmp_path,
         hung_up = select.poll()
         hung_up.register(incoming, select.POLLRDHUP)
         assert hung_up.poll(PATIENCE_S * 1000)
+        await turns()
+        assert incoming in direct_descriptors, "it has read on, and would keep any amount of data"
         await a.clock.advance(REVIEW_S)
         assert (direct_descriptors, b.received.frames) == (before, [])
 

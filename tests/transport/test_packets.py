@@ -63,10 +63,12 @@ class Pipe:
         return "alone" if first else {IN_MEMORY: "in memory", IN_CHUNKS: "in chunks"}[kind]
 
     async def drain(self):
-        self.reader.read_all()
-        while self.writer.waiting:
-            await asyncio.sleep(0)
+        for _ in range(1000):  # turns of the event loop, of which a few are needed
             self.reader.read_all()
+            if not self.writer.waiting:
+                return
+            await asyncio.sleep(0)
+        raise AssertionError("the writer does not go on")
 
     def close(self):
         self.writer.close()

@@ -210,6 +210,18 @@ def mappings():
 
 
 @in_loop
+async def test_a_subscriber_that_has_gone_is_forgotten(tmp_path):
+    async with ends(tmp_path, "b", "a") as (b, a):
+        publisher = Publisher(b)
+        subscription, _ = await publisher.subscriber(a, b"news\0")
+        subscription.close()
+        await turns()
+        before = mappings()
+        publisher.publish(b"news\0")
+        assert mappings() <= before, "it has made shared memory for the subscriber"
+
+
+@in_loop
 async def test_shared_memory_goes_with_its_connection_and_waits_for_no_garbage_collector(tmp_path):
     async with ends(tmp_path, "b", "a") as (b, a):
         gc.collect()

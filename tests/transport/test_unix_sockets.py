@@ -122,6 +122,18 @@ async def test_a_node_that_shares_memory_which_could_shrink_is_refused(tmp_path:
 
 
 @in_loop
+async def test_a_descriptor_that_comes_with_a_false_proof_is_closed(tmp_path: Path) -> None:
+    async with ends(tmp_path, "a", "b") as (a, b):
+        kept, sent = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        with dialling(b) as client, kept:
+            with sent:
+                client.send(MAGIC + z85_decode(a.identity.curve_public))
+                socket.send_fds(client, [bytes(PROOF_BYTES)], [sent.fileno()])
+            await turns()
+            assert kept.recv(1) == b""
+
+
+@in_loop
 async def test_the_deadline_of_a_handshake_ends_only_connections_that_have_not_finished_it(tmp_path: Path) -> None:
     async with ends(tmp_path, "a", "b") as (a, b):
         _, told = await a.direct_to(b)

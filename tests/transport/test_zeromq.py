@@ -24,6 +24,7 @@ from tests.transport.ends import PATIENCE_S, StoppedClock, until
 from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError
 from zmesh.interfaces import PeerAddress, SharedPlaneState
+from zmesh.process.forks import listening_ports
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
     CURVE_BYTES,
@@ -105,6 +106,7 @@ def test_the_first_free_block_is_found(
     first = bind_port_block(context, identity, "127.0.0.1", None)
     second = bind_port_block(context, identity, "127.0.0.1", None)
     assert (first.base_port, second.base_port) == (default_port, default_port + 10)
+    assert listening_ports >= set(range(default_port, default_port + PORTS_PER_NODE)), "a forked child closes them"
     for offset, bound in enumerate((first.introduction, first.control, first.data, first.publish)):
         assert bound.getsockopt(zmq.LAST_ENDPOINT) == f"tcp://127.0.0.1:{first.base_port + offset}".encode()
         assert bound.getsockopt(zmq.CURVE_SERVER) == 1
@@ -211,6 +213,7 @@ async def _told_of(context: zmq.Context[zmq.Socket[bytes]]) -> list[str]:
                     told.append(await news.get())
         async with asyncio.timeout(PATIENCE_S):
             told.append(await news.get())
+        assert not transport.is_connected
     transport.close()
     return told
 
