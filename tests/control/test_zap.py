@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import socket
-import time
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -226,7 +225,6 @@ def test_a_request_that_arrives_while_a_held_one_is_answered_is_answered_too(gat
         gate.ask(coming[0].curve_public)
         assert reactor.wait(0) == []
         gate.send(z85_decode(known))
-        time.sleep(0.01)  # libzmq looks at its descriptor when it sends, unless it has done so in the last millisecond
         gate.allowed.admit(*coming)
         for action in reactor.wait(0):
             action()
