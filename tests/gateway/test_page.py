@@ -41,7 +41,11 @@ def new_token(home: Path, *terms: str) -> str:
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     home = tmp_path_factory.mktemp("served")
     agent = ("--agent", "tests.gateway.strange_agent:Strange")
-    with chromium() as browser, start_node(home, "--name", "desk", "--http", "127.0.0.1:0", *agent) as node:
+    prompt = {"ZMESH_PRESET": "lan"}  # the page must show a stopped node within seconds
+    with (
+        chromium() as browser,
+        start_node(home, "--name", "desk", "--http", "127.0.0.1:0", *agent, more=prompt) as node,
+    ):
         url = node.event("http")["url"]
         yield Served(home, str(url), new_token(home), browser)
 

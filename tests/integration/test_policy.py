@@ -247,25 +247,6 @@ async def test_a_member_of_a_queue_that_a_new_policy_forbids_gets_no_more_work(h
     assert [each.payload for each in heard["phone"]] == [b"before"]
 
 
-@in_loop
-async def test_a_durable_message_to_a_group_waits_until_its_agent_is_in_that_group(home):
-    """Otherwise the right to publish to one group would be the right to send to any agent."""
-    async with Mesh(home) as mesh:
-        hub, phone = await hub_and_phone(mesh)
-        await apply(hub, HOME)
-        member, heard = await hub.register_agent(3), []
-        await member.join_group("sensors.temp")
-        await phone.registry.wait_for_agent(3)
-        receipt = await (await phone.register_agent(7)).publish("sensors.temp", b"21", durable=True)
-        await receipt.delivered(PATIENCE_S)
-        await member.close()
-        outsider = await hub.register_agent(3, handler=lambda message: heard.append(message.payload))
-        await (await (await hub.register_agent(4)).send(3, b"later", durable=True)).handled(PATIENCE_S)
-        assert heard == [b"later"]
-        await outsider.join_group("sensors.temp")
-        await receipt.handled(PATIENCE_S)
-
-
 @pytest.mark.parametrize("rule", [b"", b'must-publish-sealed = ["sensors.>"]\n'])
 @in_loop
 async def test_what_a_node_publishes_durably_against_its_own_policy_is_refused(home, rule):

@@ -307,3 +307,28 @@ def test_what_a_node_writes_against_its_own_policy_is_taken_back():
         await network.state.register("rooms.light").set("on")
 
     run_hub_and_phone(hub, phone)
+
+
+def test_a_durable_message_to_a_group_waits_until_its_agent_is_in_that_group():
+    """Otherwise the right to publish to one group would be the right to send to any agent."""
+    stored, heard = [], []
+
+    async def hub(simulation, network):
+        await network.apply_policy(b'[everyone]\nmay.subscribe-to = ["news"]\nmay.publish-to = ["news"]')
+        member = await network.register_agent(3)
+        await member.join_group("news")
+        await simulation.until(lambda: stored, 10.0)
+        await member.close()
+        outsider = await network.register_agent(3, handler=heard.append)
+        await asyncio.sleep(10.0)
+        assert heard == []
+        await outsider.join_group("news")
+        await simulation.until(lambda: heard, 40.0)  # at its next attempt
+
+    async def phone(_, network):
+        await asyncio.sleep(2.0)
+        receipt = await (await network.register_agent(7)).publish("news", b"21", durable=True)
+        await receipt.delivered()
+        stored.append(receipt)
+
+    run_hub_and_phone(hub, phone)
