@@ -239,14 +239,13 @@ async def test_an_acknowledgement_of_what_was_never_sent_is_counted_and_cut(home
             assert told(a, "evil") == ["impossible_ack"]
 
 
-@pytest.mark.slow
 @in_loop
 async def test_a_member_that_restarts_gets_its_answer_in_a_session_of_its_own(home: Path) -> None:
     """Played by hand, since which of its frames and of its peers' comes first is a matter of chance otherwise."""
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         await a.register_agent(66, handler=lambda message: message.payload)
-        request = changed(changed(RUN, 0, int(Kind.REQUEST)), 1, 66)
+        request = changed(changed(changed(RUN, 0, int(Kind.REQUEST)), 1, 66), 2, 99)  # from nobody else's agent
         async with hostile(a, home) as enemy:
             with enemy.connection() as dealer:
                 dealer.send(msgpack.packb(frame(session=1, runs=[request])))
