@@ -455,7 +455,7 @@ class MemberTable:
                 group, queue = name.decode().removeprefix(_MEMBERS).split(_MARKS)
                 found[group, queue] = {member.agent_id: member for member in _members_decoder.decode(value)}
             else:
-                connection.execute("DELETE FROM meta WHERE name = ?", (name,))
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
                 detail = f"the stored members of {name!r} were damaged, and are asked for again"
                 self._journal.report_loss(JournalLoss("corrupt_members", detail))
         return found

@@ -1,0 +1,50 @@
+"""What groups and shared work keep in the journal's file. The rest of it is tested in ``tests/storage``."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from zmesh.storage.journal import Journal, wait_for
+from zmesh.storage.messages import MESSAGES_FILE, Membership, MemberTable, OutboxTable, StoredRun, open_row, seal
+
+
+def message(number, **fields):
+    return StoredRun(9, 1, number, number, [7], 1, f"abc:9:1:{number:x}", 1000, 0, [b"x"], 1, **fields)
+
+
+def change(path, statement, *values):
+    with closing(sqlite3.connect(path)) as connection, connection:
+        return connection.execute(statement, values).fetchall()
+
+
+@pytest.mark.parametrize("group", ["", "jobs"])
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_row_keeps_its_group_and_whether_its_sender_has_it_too(group, is_shared):
+    found = open_row(*seal(1, message(1, second_text="a", group=group, is_shared=is_shared)))
+    assert (found.second_text, found.group, found.is_shared) == ("a", group, is_shared)
+
+
+def test_damaged_members_of_a_group_are_reported_once_and_the_others_stay(tmp_path):
+    path, losses = tmp_path / "messages.sqlite", []
+    members = [Membership(9, 1000), Membership(10, 2000, is_lasting=False)]
+    with closing(Journal(path, MESSAGES_FILE)) as journal:
+        for queue in ("", "workers"):
+            MemberTable(journal).store("jobs", queue, members)
+    change(path, "UPDATE meta SET value = x'90' WHERE name = ?", "members:jobs\0")
+    for _ in range(2):
+        with closing(Journal(path, MESSAGES_FILE, on_loss=losses.append)) as journal:
+            assert MemberTable(journal).load_now() == {("jobs", "workers"): {9: members[0], 10: members[1]}}
+    assert [loss.cause for loss in losses] == ["corrupt_members"]
+
+
+@pytest.mark.parametrize("table", ["outbox_streams", "outbox_streams_copy"])
+def test_of_two_sound_copies_of_a_last_number_the_higher_counts(tmp_path, table):
+    path, rows = tmp_path / "messages.sqlite", []
+    for number in (1, 2):
+        with closing(Journal(path, MESSAGES_FILE)) as journal:
+            wait_for(lambda done, number=number: OutboxTable(journal).append([message(number)], done))
+        rows += change(path, "SELECT * FROM outbox_streams")
+    change(path, f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?)", *rows[0])  # noqa: S608  # a name of the schema's
+    with closing(Journal(path, MESSAGES_FILE)) as journal:
+        assert OutboxTable(journal).last_numbers == {(9, 1): 2}
