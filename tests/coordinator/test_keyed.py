@@ -137,6 +137,20 @@ async def test_a_request_waits_for_the_next_owner_if_the_last_one_is_dead(mesh):
     assert (ours.node_of(key), ours.owned) == ("hub", SLOTS)
 
 
+@directed
+async def test_a_caller_knows_the_owners_at_once_and_waits_while_none_is_alive(mesh):
+    clerks, hub, first = Clerks(mesh), await hub_of(mesh), await mesh.node("first")
+    await ask(first, await clerks.offer(first))
+    agents = await hub.call(hub.coordinator.keyed, "clerks")
+    assert agents.node_of("key") == "first"
+    mesh.power_off("first")
+    await asyncio.sleep(3.0)
+    asking = hub.call(agents.request, "key")
+    await first.start()
+    await clerks.offer(first)
+    assert (await asking).payload == b"first"
+
+
 @pytest.mark.parametrize("idempotent", [False, True])
 @pytest.mark.parametrize("has_waited", [False, True])
 @directed
@@ -198,6 +212,16 @@ async def test_an_agent_ends_when_it_is_idle_and_not_while_it_is_used(mesh):
     assert ("stopped", "hub") not in clerks.events
     await mesh.until(lambda: not agents.running, 0.5)
     assert clerks.events[-1] == ("stopped", "hub")
+
+
+@directed
+async def test_a_request_that_comes_while_its_agent_stops_goes_to_a_new_one(mesh):
+    clerks, hub = Clerks(mesh), await hub_of(mesh)
+    agents = await clerks.offer(hub, idle_s=0.5)
+    await ask(hub, agents)
+    await asyncio.sleep(0.6)  # it has begun to stop, which takes 0.2 s
+    await ask(hub, agents)
+    assert [what for what, _ in clerks.events] == ["made", "begun", "stopped", "made", "begun"]
 
 
 @directed

@@ -93,6 +93,7 @@ async def test_a_node_that_offers_work_later_clears_the_place_of_a_dead_holder(m
     work, hub, first = Work(mesh), await hub_of(mesh), await mesh.node("first")
     await work.offer(first)
     await work.until_begun("first")
+    await hub.call(hub.coordinator.singleton, "other", lambda: None)  # it follows the nodes from now on
     mesh.kill("first")
     await asyncio.sleep(2.5)
     await work.offer(hub)
