@@ -43,9 +43,13 @@ $(VENV)/.installed: pyproject.toml setup.cfg | $(BIN)/python
 	$(BIN)/python $(PIP) -e '.[uvloop]'
 	@touch $@
 
+# uv needs a fifth of pip's time, but does not read pip's settings: pip serves where those name an index, or uv fails.
 $(VENV)/.installed-dev: pyproject.toml setup.cfg | $(BIN)/python
 	@echo '== installing zmesh and the tools of its tests into $(VENV)'
-	@$(BIN)/python $(PIP) -e '.[dev,uvloop]'
+	@mkdir -p build/uv
+	@[[ $$($(BIN)/python -m pip config list) != *.index-url=* ]] && $(BIN)/python $(PIP) uv && \
+	  TMPDIR="$$PWD/build/uv" $(BIN)/uv pip install -q --cache-dir build/uv --python $(BIN)/python -e '.[dev,uvloop]' || \
+	  $(BIN)/python $(PIP) -e '.[dev,uvloop]'
 	@touch $@ $(VENV)/.installed
 
 # The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and

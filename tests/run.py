@@ -24,6 +24,7 @@ def pytest(title, markers, workers, arguments):
     """Run some tests, in a temporary directory that goes with them. Returns how many passed, failed or were skipped."""
     print(f"\n== {title}", flush=True)
     with tempfile.TemporaryDirectory(prefix="zmesh-") as directory:
+        os.chmod(directory, 0o711)  # tests of permissions act as another user
         report = Path(directory, "report.xml")
         command = [sys.executable, "-m", "pytest", "-q", "-m", markers, f"-n{workers}", "--dist=worksteal"]
         code = subprocess.call([*command, f"--junitxml={report}", *arguments], env=os.environ | {"TMPDIR": directory})
