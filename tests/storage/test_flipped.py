@@ -75,6 +75,7 @@ def _flipped(whole: bytes, offset: int, bit: int) -> bytes:
     return bytes(damaged)
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_is_never_served_and_what_is_missing_is_reported(quick_directory: Path) -> None:
     whole = _filled(quick_directory / "origin")
     expected, losses = _content(quick_directory / "origin")

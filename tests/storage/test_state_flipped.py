@@ -44,6 +44,7 @@ def weak_content(path: Path) -> tuple[bytes, dict[int, StoredShard], dict[int, s
         return journal.journal_id, found, store.incomplete, journal.losses
 
 
+@pytest.mark.slow
 def test_a_shard_with_a_flipped_bit_is_dropped_whole_under_a_new_id(quick_directory: Path) -> None:
     items = [
         {f"{shard}/{key}": payload_of(key, 100 + 900 * (key % 20 == 0)) for key in range(12)} for shard in range(8)

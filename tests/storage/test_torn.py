@@ -63,6 +63,7 @@ def test_a_torn_log_gives_what_was_committed_before(quick_directory: Path, logge
         assert _served(quick_directory, main, log[:cut]) == [*BEFORE], cut
 
 
+@pytest.mark.slow
 def test_a_log_whose_end_was_never_written_does_too(quick_directory: Path, logged: tuple[bytes, bytes, int]) -> None:
     main, log, begin = logged
     for cut in _cuts(begin, len(log))[::5]:

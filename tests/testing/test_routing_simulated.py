@@ -118,6 +118,7 @@ def storms(seeds: int) -> Iterator[World]:
         yield world
 
 
+@pytest.mark.slow
 def test_what_may_run_once_is_given_to_one_and_the_rest_goes_on_elsewhere() -> None:
     worlds = list(storms(2))
     assert [wrong for world in worlds for wrong in world.wrongs()] == []

@@ -178,6 +178,7 @@ async def _seen_after_a_drop(mesh: SimulatedMesh) -> tuple[int, int]:
             return await anext(watch), await client.state.counter(read).value()
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_watched_copy_stays_and_a_new_copy_is_not_read_as_empty(mesh: SimulatedMesh) -> None:
     assert await _seen_after_a_drop(mesh) == (1, 1)

@@ -50,6 +50,7 @@ def failing(count: int) -> list[Outcome]:
     return list(islice((outcome for outcome in outcomes if outcome.is_failure), count))
 
 
+@pytest.mark.slow
 def test_what_is_left_is_what_the_bug_needs() -> None:
     found = failing(4)
     assert len(found) == 4

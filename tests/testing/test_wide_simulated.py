@@ -139,6 +139,7 @@ def test_forty_nodes_hear_each_other_over_a_few_connections_each() -> None:
     run(1, director)
 
 
+@pytest.mark.slow
 def test_relays_that_are_killed_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=4)))
 

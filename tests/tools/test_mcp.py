@@ -214,6 +214,7 @@ def test_a_message_survives_the_death_of_whoever_was_reading_it(machines: tuple[
             assert heard == ["first", "second"]
 
 
+@pytest.mark.slow
 def test_an_answer_from_before_a_restart_does_not_reach_a_new_request(machines: tuple[Path, Path]) -> None:
     def ask_itself(kim: Assistant, text: str) -> tuple[int, int]:
         """The id of the open call, and the number of its message."""

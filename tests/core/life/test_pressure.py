@@ -121,6 +121,7 @@ def test_while_its_senders_have_something_it_holds_no_more_than_its_limit(seed: 
     assert world.most <= LIMIT + senders
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(SEEDS, st.integers(1, 8))
 def test_whoever_was_held_goes_on_and_all_get_their_share(seed: int, senders: int) -> None:
