@@ -393,7 +393,7 @@ def _section(case: Case, measured: Mapping[str, Any]) -> str:
     by_kind = {kind: found for kind in KINDS if (found := standings(case, measured["rows"], kind))}
     tables = "".join(f"{_kind_table(kind, found)}\n" for kind, found in by_kind.items())
     before = [each.label for found in by_kind.values() for each in takewhile(lambda one: one.key != OURS, found)]
-    verdict = f"Before zmesh: {', '.join(before)}. {case.limit}\n\n" if before else ""
+    verdict = f"Faster than zmesh: {', '.join(before)}. {case.limit}\n\n" if before else ""
     return f"### {case.title}\n\n{tables}{verdict}`{measured['command']}`\n"
 
 

@@ -39,9 +39,9 @@ def test_the_page_says_who_was_before_zmesh_and_why() -> None:
     second = [*rows("unix,zmesh", 400), *rows("tcp,pyzmq", 600, unix=0.66), *rows("tcp,nats-py", 100, unix=4)]
     written = page(report(small=first, larger=second), None)
     small, larger = written.split("### One way, 1 KiB")
-    assert "Before zmesh" not in small
+    assert "Faster than zmesh" not in small
     assert CASES[0].limit not in small
-    assert "Before zmesh: pyzmq (TCP)." in larger
+    assert "Faster than zmesh: pyzmq (TCP)." in larger
     assert CASES[1].limit in larger
     assert put_into(f"before\n{BEGIN}old\n{END}after\n", written) == f"before\n{BEGIN}{written}{END}after\n"
 
@@ -55,7 +55,7 @@ def test_the_page_ranks_and_divides_the_encrypted_among_themselves() -> None:
     assert "| encrypted | measured | zmesh (TLS) / it | zmesh (CURVE) / it |" in written
     assert "| eclipse-zenoh (TLS) | 400 [400 - 400] | 0.90 [0.90 - 0.90] | 0.75 [0.75 - 0.75] |" in written
     assert "1.75" not in written
-    assert "Before zmesh: eclipse-zenoh (TLS)." in written
+    assert "Faster than zmesh: eclipse-zenoh (TLS)." in written
     panels = [[each.way for each in standings(CASES[1], found, kind)] for kind in ("plain", "encrypted")]
     assert panels == [["unix", "unix"], ["tls", "tls", "curve"]]
 
