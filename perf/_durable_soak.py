@@ -22,10 +22,9 @@ from pathlib import Path
 
 from _harness import START_S, Channel, Job, Process, Role, SideFailed
 from _mesh import CONNECTING, LISTENING, announce, side
-from _servers import free_port
+from _servers import node_port
 
 import zmesh
-from zmesh.config import PORTS_PER_NODE
 
 # -- the ledger: what is missing, doubled or out of order --------------------------------------------------------------
 
@@ -255,7 +254,7 @@ class _Soak:
         self.peak_kb = 0
         self.ended = 0  # by themselves
         self.ledger = Ledger(self._home / ACCEPTED, self._home / DATABASE)
-        addresses = [f"tcp://127.0.0.1:{port}" for port in (free_port(PORTS_PER_NODE), free_port(PORTS_PER_NODE))]
+        addresses = [f"tcp://127.0.0.1:{port}" for port in (node_port(), node_port())]
         job = Job("soak.receive", 0, PAYLOAD_BYTES, 0, loop=loop, home=home)
         self._jobs = [
             dataclasses.replace(job, listen=addresses[0], address=addresses[1]),

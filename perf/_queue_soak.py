@@ -17,10 +17,9 @@ from pathlib import Path
 from _durable_soak import ACCEPTED, CROWD, DATABASE, NUMBER_BYTES, PROCESS_BITS, Ledger, noting
 from _harness import START_S, Channel, Job, Process, Role
 from _mesh import announce, side
-from _servers import free_port
+from _servers import node_port
 
 import zmesh
-from zmesh.config import PORTS_PER_NODE
 
 NODES = 5
 GROUP, QUEUE = "soak", "members"
@@ -56,7 +55,7 @@ class _Nodes:
 
     def __init__(self, home: str, messages: int, loop: str) -> None:
         self.ledger = Ledger(Path(home) / ACCEPTED, Path(home) / DATABASE)
-        addresses = [f"tcp://127.0.0.1:{free_port(PORTS_PER_NODE)}" for _ in range(NODES)]
+        addresses = [f"tcp://127.0.0.1:{node_port()}" for _ in range(NODES)]
         job = Job("soak.queue", 0, PAYLOAD_BYTES, messages, loop=loop, home=home)
         self._jobs = [
             dataclasses.replace(job, number=at, count=at, listen=address, address=addresses[0] if at else "")

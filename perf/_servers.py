@@ -43,6 +43,11 @@ def free_port(count: int = 1) -> int:
         return first
 
 
+def node_port() -> int:
+    """The first port for a node. Beside its four it listens on others of the next ten, for pairing and for TLS."""
+    return free_port(10)
+
+
 def release_ports() -> None:
     """Give back all that ``free_port`` has kept; whoever listens there keeps listening."""
     while _kept:

@@ -25,16 +25,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.tools.programs import (
-    DEFAULT_TIMES,
-    PATIENCE_S,
-    Program,
-    command,
-    environment,
-    node_port,
-    run,
-    through_door,
-)
+from perf._servers import node_port
+from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, command, environment, run, through_door
 from zmesh.config import ALL_SETTINGS, NODE_SETTINGS, PLAIN_SETTINGS, read_settings_file
 from zmesh.security import read_policy
 from zmesh.storage.encryption import KEY_VARIABLE

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Self
 import zmq
 from msgspec.structs import replace
 
-from perf._servers import free_port
-from zmesh.config import PORTS_PER_NODE, PRESETS, Timings
+from perf._servers import node_port
+from zmesh.config import PRESETS, Timings
 from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
 from zmesh.incidents import Incident
@@ -106,7 +106,7 @@ def make_meshes_wide(monkeypatch: pytest.MonkeyPatch, near_size: int) -> None:
 @contextmanager
 def child_of(home: Path, node: Node) -> Iterator[subprocess.Popen[bytes]]:
     """Node "b" of the mesh "lab" in a process of its own, which has joined by this node (``child.py``)."""
-    ports = (str(free_port(PORTS_PER_NODE)), str(node.port))
+    ports = (str(node_port()), str(node.port))
     command = [sys.executable, "-m", "tests.control.child", str(home), "lab", "b", *ports]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         try:
@@ -173,7 +173,7 @@ class Node:
             seed=1,
         )
         if not port and host == "127.0.0.1":
-            port = free_port(PORTS_PER_NODE)
+            port = node_port()
         try:
             self.sockets = bind_port_block(self.context, identity, host, port)
         except BaseException:

@@ -12,7 +12,7 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
-from perf._servers import free_port
+from perf._servers import node_port
 from tests.control.mesh import (
     PATIENCE_S,
     Mesh,
@@ -22,7 +22,6 @@ from tests.control.mesh import (
     wait_until_all_see_all,
     wait_until_heard,
 )
-from zmesh.config import PORTS_PER_NODE
 from zmesh.control import admission, members
 from zmesh.control.admission import addresses_beside
 from zmesh.control.connections import client_socket
@@ -72,7 +71,7 @@ def client(identity: Identity | NodeKeys, server_key: bytes, port: int) -> Itera
 
 
 def hello_of(identity: Identity, node: Node) -> IntroductionRequest:
-    nobodys = free_port(PORTS_PER_NODE)  # the node is said to be there, and is not
+    nobodys = node_port()  # the node is said to be there, and is not
     contact = replace(contact_of(node.record), node_id=identity.node_id, incarnation=1, introduction_port=nobodys)
     return IntroductionRequest((CONTROL_VERSION,), identity.mesh_id, identity.certificate, contact)
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from perf._servers import free_port
+from perf._servers import node_port
 from tests.control.mesh import (
     EAGER,
     PATIENT,
@@ -31,7 +31,6 @@ from tests.control.mesh import (
     wait_until_heard,
     without_name_server,
 )
-from zmesh.config import PORTS_PER_NODE
 from zmesh.control import thread as control
 from zmesh.control.connections import PeerRoutes
 from zmesh.control.members import Members
@@ -158,7 +157,7 @@ def _web(connection: socket.socket) -> None:
 @pytest.mark.slow
 def test_a_seed_is_dialled_until_it_is_there_and_again_after_it_was_gone(mesh: Mesh) -> None:
     with Node(mesh.identity("a"), timings=EAGER) as a:
-        identity, port = mesh.identity("b"), free_port(PORTS_PER_NODE)
+        identity, port = mesh.identity("b"), node_port()
         a.plane.dial([("127.0.0.1", port)], True)
         wait_for(lambda: a.incidents("seed_unanswered"), "the seed is reported")
         with Node(identity, port=port, timings=EAGER) as first:

@@ -15,7 +15,7 @@ import pytest
 import uvloop
 
 import zmesh
-from perf._servers import free_port
+from perf._servers import free_port, node_port
 from tests.integration.meshes import (
     PATIENCE_S,
     USUAL_WAITS,
@@ -406,7 +406,7 @@ async def two_meshes(homes: Path, **settings: Any) -> AsyncIterator[tuple[zmesh.
     """A joined node, and one of another mesh that has not joined; both leave at the end."""
     for name in ("there", "here"):
         (homes / name).mkdir(parents=True)
-    port = free_port(PORTS_PER_NODE + 1)  # with that of its door
+    port = node_port()
     async with Mesh(homes) as mesh:
         there = zmesh.AgentNetwork(config(homes / "there", "lamp", listen=f"tcp://127.0.0.1:{port}"))
         here = zmesh.AgentNetwork(config(homes / "here", "desk", **settings))

@@ -18,7 +18,7 @@ import pytest
 import zmq
 
 import zmesh
-from perf._servers import free_port
+from perf._servers import free_port, node_port
 from tests.integration.meshes import LOOPBACK, PATIENCE_S, Mesh, config, in_loop, until
 from tests.integration.processes import child, number_payload
 from zmesh.messaging.data_plane import DataPlane
@@ -182,7 +182,7 @@ async def test_nodes_that_name_only_a_host_find_free_ports(home: Path) -> None:
 
 @in_loop
 async def test_a_port_in_use_is_named(home: Path) -> None:
-    port = free_port(7) + 3  # with those around it, of which a node takes four
+    port = free_port(13) + 3  # with those around it, of which a node takes ten
     with socket.create_server(("127.0.0.1", port)):
         for base in (port, port - 1, port - 3):
             network = zmesh.AgentNetwork(config(home, "a", listen=f"tcp://127.0.0.1:{base}"))
@@ -198,7 +198,7 @@ async def test_a_port_in_use_is_named(home: Path) -> None:
 async def test_two_programs_may_go_by_one_name_and_port_in_the_variables(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    port = free_port(4)
+    port = node_port()
     monkeypatch.setattr("zmesh.node.MAX_NEIGHBOURS", 0)  # the second one takes a usual port, which no test dials
     monkeypatch.setenv("ZMESH_NAME", "desk")
     monkeypatch.setenv("ZMESH_LISTEN", f"tcp://127.0.0.1:{port}")

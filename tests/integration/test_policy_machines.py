@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from perf._servers import node_port
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.integration.test_revoked import machines
-from tests.tools.programs import Program, node_port
+from tests.tools.programs import Program
 from zmesh import Refused, UsageError
 
 EVERYBODY = b"""

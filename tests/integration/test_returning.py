@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
+from perf._servers import node_port
 from tests.integration.meshes import (
     LOOPBACK,
     PATIENCE_S,
@@ -20,7 +21,6 @@ from tests.integration.meshes import (
     read,
     until,
 )
-from tests.tools.programs import node_port
 from zmesh.control.planes import KeystoreCredentials
 from zmesh.errors import KeystoreError
 from zmesh.testing import inspect_node

@@ -15,8 +15,9 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 import zmesh
+from perf._servers import node_port
 from tests.integration.meshes import PATIENCE_S, config, in_loop, until
-from tests.tools.programs import Program, node_port
+from tests.tools.programs import Program
 from zmesh.control.introduction import enrol
 from zmesh.security import Keystore, parse_join_string
 from zmesh.security.keys import IdentityFile, curve_public_of, load

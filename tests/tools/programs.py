@@ -36,8 +36,8 @@ from unittest import mock
 
 import pytest
 
-from perf._servers import free_port
-from zmesh.config import PORTS_PER_NODE, NetworkConfig
+from perf._servers import node_port
+from zmesh.config import NetworkConfig
 from zmesh.tools import cli, door, door_server, node
 from zmesh.tools.terminal import StopRequest
 
@@ -56,11 +56,6 @@ DEFAULT_TIMES = {
 def slow(*cases: object) -> list[Any]:
     """These cases of a parametrised test, for ``make test-all``."""
     return [pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.slow) for case in cases]
-
-
-def node_port() -> int:
-    """The first of four ports for a node that is told where to listen."""
-    return free_port(PORTS_PER_NODE)
 
 
 def environment(home: Path, more: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -462,7 +457,7 @@ class NodeHere(Running):
             assert self._started.wait(PATIENCE_S), f"it does not start: {self.events}"
 
     def __exit__(self, *_: object) -> None:
-        self.stop()
+        print(self.stop(), self.events)  # pytest shows it if the test fails
         logging.getLogger().setLevel(self._log_level)  # nodes that end in another order leave each other's level behind
 
     def write(self, line: str) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from perf._servers import node_port
 from tests.tools.programs import (
     DEFAULT_TIMES,
     PATIENCE_S,
@@ -29,7 +30,6 @@ from tests.tools.programs import (
     example,
     joining_patiently,
     node_here,
-    node_port,
     run_here,
     slow,
     start_node,

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from perf._servers import node_port
 from tests.namespaces import MachineFactory
 from tests.tools.programs import (
     DEFAULT_TIMES,
@@ -21,7 +22,6 @@ from tests.tools.programs import (
     command,
     environment,
     node_here,
-    node_port,
     run_here,
     start_node,
     through_door,

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from perf._servers import node_port
 from tests.tools.programs import (
     DEFAULT_TIMES,
     NEWER_PYTHON,
@@ -29,7 +30,6 @@ from tests.tools.programs import (
     command,
     environment,
     node_here,
-    node_port,
     run_here,
     slow,
     start_node,

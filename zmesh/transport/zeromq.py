@@ -664,7 +664,8 @@ ZAP_DOMAINS = ("zmesh.introduction", "zmesh.control", "zmesh.data", "zmesh.publi
 
 BLOCKS_TRIED = 100  # from the default port, in steps of ten
 BLOCK_STEP = 10
-FREE_PORTS = range(10_000, 32_000)  # below the range that Linux uses for outgoing connections
+# Below the range that Linux uses for outgoing connections. In steps, so that no node takes another's port for pairing.
+FREE_PORTS = range(10_000, 32_000, BLOCK_STEP)
 CURVE_BYTES = 64  # CURVE's overhead for each frame counts towards MAXMSGSIZE
 HANDSHAKE_MS = 3000
 BACKLOG = 1024
