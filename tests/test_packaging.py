@@ -146,6 +146,7 @@ def test_the_links_are_relative_links() -> None:
     assert (ROOT / "zmesh/tools").readlink() == Path("../tools")
 
 
+@pytest.mark.slow
 def test_the_wheel_holds_zmesh_and_nothing_else(built: Path) -> None:
     (wheel,) = built.glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:

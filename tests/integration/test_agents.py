@@ -150,6 +150,7 @@ async def test_a_thousand_agents_are_told_together(home: Path) -> None:
         assert node_of(a).record.version - before < 20
 
 
+@pytest.mark.slow
 @in_loop
 async def test_capabilities_that_nobody_has_any_more_leave_nothing_behind(home: Path) -> None:
     """A service may ask for one that is named after each session, for months."""

@@ -39,6 +39,7 @@ async def broadcast(agent: zmesh.Agent, payloads: Iterable[bytes]) -> None:
 # -- reach -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_a_broadcast_reaches_all_along_the_tree(home: Path, loop: str) -> None:

@@ -56,6 +56,7 @@ ABOUT_NODES: dict[str, Callable[[zmesh.AgentNetwork, zmesh.Agent], Awaitable[obj
 }
 
 
+@pytest.mark.slow
 @in_loop
 async def test_the_first_call_waits_for_the_first_news(home: Path) -> None:
     async with Mesh(home) as mesh:

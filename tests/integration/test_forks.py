@@ -163,6 +163,7 @@ def _answer(server: socket.socket) -> None:
     connection.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [("SIGTERM", -signal.SIGTERM), ("SIGINT", 1)])
 def test_a_worker_ends_when_it_is_told_to_and_its_program_goes_on(number: str, code: int) -> None:
     source = f"""

@@ -87,6 +87,7 @@ FAILURES = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("failure", list(FAILURES))
 @in_loop
 async def test_an_agent_that_is_not_well_gets_no_work_until_it_is_well_again(

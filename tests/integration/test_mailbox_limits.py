@@ -135,6 +135,7 @@ async def ask_for_items(agent: zmesh.Agent, payload: bytes) -> None:
     await anext(agent.stream(9, payload))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("begin", [ask, ask_for_signs, ask_for_items])
 @in_loop
 async def test_requests_begun_at_once_to_a_slow_agent_do_not_hold_up_those_to_others(
@@ -404,6 +405,7 @@ async def test_what_is_too_much_is_dropped_counted_and_told(
         assert said.cause == "overflow"
 
 
+@pytest.mark.sweep
 @PLACES
 @pytest.mark.parametrize("overflow", [Overflow.DROP_OLDEST, Overflow.DROP_NEWEST, Overflow.FAIL])
 @in_loop
@@ -436,6 +438,7 @@ async def test_a_slow_member_of_a_group_that_drops_holds_up_no_publisher(home: P
         assert (await anext(ten)).payload.rstrip(b"\0") == b"490"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("way", ["remote", "local", "group"])
 @in_loop
 async def test_an_agent_that_drops_holds_up_nobody_however_much_comes(home: Path, way: str) -> None:

@@ -14,6 +14,7 @@ from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.streams_child import producing_child
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stopped", pytest.param("its loop does not turn", marks=pytest.mark.slow)])
 @in_loop
 async def test_a_handler_that_is_stopped_is_not_waited_for(home: Path, how: str) -> None:

@@ -109,6 +109,7 @@ async def test_a_burst_is_shared_by_what_is_not_acknowledged(home: Path, loop: s
         await until(lambda: {route.outstanding for route in b.routes(WORK)} == {0}, "all are acknowledged")
 
 
+@pytest.mark.sweep
 @in_loop
 @pytest.mark.parametrize("choice", [Choice.LEAST_OUTSTANDING, Choice.ROUND_ROBIN, Choice.WEIGHTED])
 async def test_a_few_messages_go_one_by_one_and_many_in_stretches(

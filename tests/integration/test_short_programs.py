@@ -153,6 +153,7 @@ async def write_and_leave(home: Path, number: int) -> dict[str, int]:
         return state.vector_clock
 
 
+@pytest.mark.slow
 @in_loop
 async def test_who_comes_and_goes_leaves_no_name_of_its_own(home: Path) -> None:
     async with Mesh(home) as mesh:

@@ -152,6 +152,7 @@ async def test_a_snapshot_is_written_after_the_disk_has_failed_once(
         assert tries > 1
 
 
+@pytest.mark.slow
 @in_loop
 async def test_the_strong_store_begins_again_with_a_copy_of_one_voter(home: Path, tmp_path: Path) -> None:
     async with Mesh(home) as mesh:

@@ -385,6 +385,7 @@ async def test_a_stream_goes_on_where_its_node_was_killed(home: Path, kind: str)
             assert f"cannot resume from an offset; {len(came)} items had arrived" in error
 
 
+@pytest.mark.slow
 @in_loop
 async def test_without_resuming_it_is_told_how_many_items_came(home: Path) -> None:
     async with Mesh(home) as mesh:

@@ -111,6 +111,7 @@ async def wide_mesh(home: Path, count: int = NODES, **settings: object) -> Async
 # -- idle --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_an_idle_node_hears_nobody_and_its_links_to_its_neighbours_sleep(home: Path) -> None:
@@ -150,6 +151,7 @@ async def test_without_the_rule_an_idle_node_hears_all(home: Path, monkeypatch: 
 # -- messages ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_a_first_message_finds_its_way(home: Path, loop: str) -> None:
@@ -245,6 +247,7 @@ async def test_two_tasks_that_publish_first_both_wait(home: Path) -> None:
         await mesh.all_hear(3, b"1", b"2")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_a_group_hears_the_first_message_of_a_node_that_has_never_published(home: Path, loop: str) -> None:
@@ -289,6 +292,7 @@ async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
         assert node_of(mesh.nodes[1]).messenger.groups.subscriptions.feed("n2", topic_of("lab"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
 async def test_a_publisher_that_restarts_is_heard_again_from_its_first_message_on(home: Path) -> None:

@@ -79,6 +79,7 @@ async def test_once_for_an_agent_however_many_of_its_patterns_match(home: Path) 
         assert [len(ear.heard) for ear in ears] == [101, 101]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_nothing_is_missed_from_the_first_message_of_a_name_on(home: Path) -> None:
     async with Mesh(home) as mesh:

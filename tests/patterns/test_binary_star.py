@@ -374,6 +374,7 @@ def test_only_one_server_is_active_at_a_time(seed: int) -> None:
     assert simulate(seed, may_cut=False).refused == 0
 
 
+@pytest.mark.slow
 @pytest.mark.computes
 def test_after_a_network_partition_the_lower_token_is_refused() -> None:
     assert sum(simulate(seed, may_cut=True).refused for seed in range(5)) > 0

@@ -579,12 +579,14 @@ def simulate(
         assert values == {key: value for key, value in confirmed.items() if value}, "a change is lost"
 
 
+@pytest.mark.sweep
 @pytest.mark.computes
 @pytest.mark.parametrize("seed", seeds(SEEDS, quick=3))
 def test_all_copies_are_equal_after_the_faults(seed: int) -> None:
     simulate(seed, may_end=True)
 
 
+@pytest.mark.sweep
 @pytest.mark.computes
 @pytest.mark.parametrize("seed", seeds(5, quick=2))
 def test_no_confirmed_change_is_lost_while_the_servers_run(seed: int) -> None:

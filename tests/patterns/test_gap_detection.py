@@ -309,6 +309,7 @@ def test_plain_sub_sockets_and_late_subscribers_are_served() -> None:
             assert (topic, header[:1], frames) == (b"b", b"M", [b"3", b"4"])
 
 
+@pytest.mark.slow
 def test_a_slow_subscriber_gets_a_flood_in_order_and_without_gaps() -> None:
     count = 30_000  # three times the queue's limit
 

@@ -232,6 +232,7 @@ def test_one_that_is_too_slow_gets_what_it_had_room_for_and_then_an_error(monkey
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.computes
 def test_many_changes_wait_for_a_slow_reader() -> None:
     async def main() -> None:

@@ -23,6 +23,7 @@ def served(path: Path, kind: type[Store]) -> list[int]:
         return kind(journal).numbers()
 
 
+@pytest.mark.sweep
 @each_state
 def test_a_torn_log_gives_what_was_committed_before(
     quick_directory: Path, kind: type[Store], monkeypatch: pytest.MonkeyPatch

@@ -74,6 +74,7 @@ def strong_content(path: Path) -> tuple[StoredLog, list[bytes], str, Counter[str
         return stored, [log.snapshots.piece_now(stored.snapshot, each) for each in pieces], log.damage, journal.losses
 
 
+@pytest.mark.slow
 def test_a_log_with_a_flipped_bit_serves_nothing(quick_directory: Path) -> None:
     with opened(quick_directory / "origin", schema=RAFT_FILE) as journal:
         log = RaftLog(journal)

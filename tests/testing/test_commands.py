@@ -44,6 +44,7 @@ def test_a_failure_says_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) 
     assert capsys.readouterr().out == first
 
 
+@pytest.mark.slow
 def test_a_shrunk_scenario_is_saved_and_fails_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     saved = tmp_path / "small.json"
     assert main(["run", BUGGY, "--seed", str(FAILING), "--shrink", "--save", str(saved)]) == 1

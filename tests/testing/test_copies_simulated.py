@@ -176,7 +176,7 @@ def test_a_shard_moves_before_its_holders_leave() -> None:
 
 @pytest.mark.slow
 def test_unless_they_wait_for_that_quorums_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def leave_at_once(self: EpochFollower) -> None:
+    async def leave_at_once(self, least_wait_s):
         """Wait for nobody."""
 
     monkeypatch.setattr(EpochFollower, "step_down", leave_at_once)
@@ -266,7 +266,7 @@ def key_on(*holders: str) -> str:
     return next(key for key in keys if set(placement.holders(shard_of(key))) == set(holders))
 
 
-@pytest.mark.sweep
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", [False, True])
 def test_quorum_goes_on_without_one_of_three_holders_and_without_two_when_one_is_back(leaves: bool) -> None:
     async def scenario(simulation: Simulation) -> None:
@@ -463,6 +463,7 @@ def test_a_node_that_has_lost_its_file_counts_for_no_quorum_of_its_own(monkeypat
     assert read_after_damage(monkeypatch) == [REFUSED, b"2"]
 
 
+@pytest.mark.slow
 def test_else_it_reads_what_is_not_true_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WeakStore, "counts_own_copy", lambda *_: True)
     assert read_after_damage(monkeypatch) == [b"1", b"2"]

@@ -175,6 +175,7 @@ def test_a_careful_journal_loses_nothing(seed: int) -> None:
     assert_holds(JournalSubject, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("carelessness", "complaint"),
     [

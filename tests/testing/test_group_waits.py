@@ -91,6 +91,7 @@ async def test_there_are_limits_to_names_and_to_patterns(mesh: SimulatedMesh, mo
     assert b.statistics().dropped_malformed == 0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("crowded", ["the publisher", "the subscriber", "both"])
 @simulated
 async def test_names_that_are_used_once_are_forgotten(

@@ -559,6 +559,7 @@ def sizes_watched() -> list[int]:
     return found
 
 
+@pytest.mark.slow
 def test_a_watcher_hears_of_a_large_value_before_the_next_one() -> None:
     assert sizes_watched() == [2, 400_000, 1]
 

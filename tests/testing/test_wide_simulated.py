@@ -165,6 +165,7 @@ def test_relays_that_are_killed_lose_nothing(monkeypatch: pytest.MonkeyPatch) ->
     run(0, director)
 
 
+@pytest.mark.slow
 def test_a_mesh_that_grows_past_its_near_size_and_back_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=8)))
 

@@ -33,6 +33,7 @@ from tests.tools.programs import (
 SIMULATING_S = 4 * PATIENCE_S  # for what takes ten seconds of a processor
 
 
+@pytest.mark.slow
 def test_the_worker_answers_whoever_asks_by_capability(tmp_path: Path) -> None:
     with Program(example("worker", "work"), home=tmp_path, more=UNBUFFERED) as worker:
         worker.line("counts words")

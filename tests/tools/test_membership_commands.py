@@ -85,6 +85,7 @@ def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[st
         assert again.event("node_joined")["node"]["node_id"] == "desk"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("home", "arguments", "code", "told"),
     [

@@ -419,6 +419,7 @@ def test_what_a_quorum_asks_before_a_holder_knows_the_epoch_is_answered_then() -
 # -- figures -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_large_stores_that_differ_in_little_say_little() -> None:
     sent_bytes, used_s = compare(10_000)
     assert sent_bytes <= 64 * 1024

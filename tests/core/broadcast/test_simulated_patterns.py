@@ -43,6 +43,7 @@ def test_so_they_are_when_every_fault_lasts_longer_than_the_lag_limit(seed: int)
     assert failure_of(seed, TopicPublisher, LONG_FAULTS) == ""
 
 
+@pytest.mark.slow
 def test_it_notices_when_lagging_subscribers_are_told_nothing_more() -> None:
     found = next(
         (failure for seed in range(SEEDS) if (failure := failure_of(seed, ForgetsTheLagging, LONG_FAULTS))), ""

@@ -202,6 +202,7 @@ def test_a_member_that_is_gone_is_not_asked_for() -> None:
     assert fetches(pair.wait(60.0)) == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 def test_a_change_comes_to_all_even_where_messages_are_lost(loss: float) -> None:
     mesh = Mesh(40, conditions=replace(LAN, loss=loss) if loss else LAN)
