@@ -18,7 +18,7 @@ import pytest
 
 import zmesh
 from tests.integration.durable_child import STEPS
-from tests.integration.meshes import PATIENCE_S, POLL_S, Mesh, agents, in_loop, until
+from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.proxy import DATA, PORTS, Proxy
 from tests.integration.test_durable import Child, Handler, child, noted
 from zmesh.testing import inspect_node
@@ -308,9 +308,10 @@ async def test_a_receiver_whose_disk_is_full_takes_them_when_there_is_space(home
         receipts = [await seven.send(9, payload, durable=True) for payload in payloads]
         await until(lambda: inspect_node(b).incidents_of("journal_failed"), "it is told of")
         # That incident can be about deleting the first message, before any of the others has failed to be stored.
+        told = ""
         async with asyncio.timeout(PATIENCE_S):
-            while "stored here now: " not in str(await a.why(receipts[-1].message_id)):
-                await asyncio.sleep(POLL_S)
+            while "stored here now: " not in told:
+                told = str(await a.why(receipts[-1].message_id))
         assert not all(receipt.is_delivered for receipt in receipts), "what is not stored is not called kept"
         ballast.unlink()
         await until(lambda: len(handler.done) > len(payloads), "all are handled")
