@@ -23,6 +23,7 @@ help:
 	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see the quick tests catch each'
 	@echo 'make docs      write the API reference and the lists of commands from the source'
 	@echo 'make bench     measure; writes perf/results/*.json'
+	@echo 'make compare   measure beside other libraries, which it installs; writes docs/figures.md'
 	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
 	@echo 'make replay    prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
 	@echo 'make clean     remove $(VENV), caches and builds'

@@ -235,7 +235,8 @@ def _check_timings(timings: Timings) -> None:
         if name == "least_wait_s" and seconds == 0:
             continue
         if not isinstance(seconds, int | float) or not 0 < seconds < math.inf:
-            raise ConfigurationError(f"timings: {name} is {seconds!r}, and must be {ValueKind.SECONDS.value}")
+            zero = "0 or " if name == "least_wait_s" else ""
+            raise ConfigurationError(f"timings: {name} is {seconds!r}, and must be {zero}{ValueKind.SECONDS.value}")
     if not timings.heartbeat_interval_s * 2 <= timings.suspect_after_s < timings.dead_after_s:
         raise ConfigurationError(
             "timings must hold 2 * heartbeat_interval_s <= suspect_after_s < dead_after_s, "

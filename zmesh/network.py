@@ -564,7 +564,7 @@ class AgentNetwork:
 
         ``kind`` is a fixed word with underscores, and ``reason`` says what happened and what to do.
         """
-        self._report(Incident(kind=kind, reason=reason, source=source, count=1))
+        self._report(Incident(kind=str(kind), reason=reason, source=source, count=1))
 
     def _is(self, node: Node) -> bool:
         return self._node is node

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
+from tests.integration.meshes import PATIENCE_S, USUAL_WAITS, Mesh, in_loop, node_of, until
 from tests.integration.processes import ROOT, start
 from zmesh.messaging.durable.messages import Copy
 from zmesh.storage.messages import InboxTable
@@ -180,6 +180,18 @@ async def test_a_policy_lets_members_hear_what_nobody_may_send_them(home: Path) 
         with pytest.raises(zmesh.MessageFailed):
             await (await to_another).handled(PATIENCE_S)
     assert heard == [(9, b"0")]
+
+
+@in_loop
+async def test_a_member_whose_node_ignores_the_policy_counts_as_nobody(home):
+    async with Mesh(home) as mesh:
+        a, b = await mesh.node("a"), await mesh.node("b", timings=USUAL_WAITS)  # nobody confirms its subscription
+        publisher, member = await agents(a, b)
+        await a.apply_policy(POLICY)
+        node_of(b).access.install(None)
+        await member.join_group("secrets")
+        with pytest.raises(zmesh.UnknownAgent, match="may hear it"):
+            await publisher.publish("secrets", b"", durable=True)
 
 
 @in_loop
