@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.integration.meshes import PATIENCE_S, USUAL_WAITS, Mesh, in_loop, node_of, until
+from tests.integration.meshes import PATIENCE_S, USUAL_WAITS, Mesh, agents, in_loop, node_of, until
 from tests.integration.processes import ROOT, start
 from zmesh.messaging.durable.messages import Copy
 from zmesh.storage.messages import InboxTable
