@@ -452,7 +452,7 @@ def test_node_waits_for_a_stalled_peer_as_long_as_its_preset_says(preset: str, w
 
 @pytest.mark.parametrize("timings", [Timings(least_wait_s=-1.0), Timings(redial_interval_s=0.0)])
 def test_no_time_is_negative_and_only_the_least_wait_may_be_zero(timings: Timings) -> None:
-    with pytest.raises(ConfigurationError, match="must be (0 or )?a positive number of seconds"):
+    with pytest.raises(ConfigurationError, match=r"must be (0 or )?a positive number of seconds"):
         NetworkConfig(timings=timings)
 
 
