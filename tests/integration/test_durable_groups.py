@@ -153,7 +153,7 @@ async def test_what_a_node_has_lost_with_its_disk_is_sent_again(home: Path) -> N
 POLICY = b"""
 [publishers]
 nodes = ["a"]
-may.publish-to = ["jobs"]
+may.publish-to = ["jobs", "secrets"]
 
 [members]
 nodes = ["b"]
