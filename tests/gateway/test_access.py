@@ -369,6 +369,12 @@ async def test_a_payload_that_is_announced_as_too_large_is_not_waited_for(desk):
 
 
 @at_desk
+async def test_a_length_that_is_no_number_is_ignored(desk):
+    length = {"Content-Length": "two"}
+    assert await desk.call("POST", "/v1/request/7", desk.token(), b"hi", **length) == (200, b"HI")
+
+
+@at_desk
 async def test_a_payload_takes_room_until_its_request_has_ended(desk):
     desk.limit(Limits(body_bytes=1000))
     token = desk.token()

@@ -72,6 +72,16 @@ async def test_all_statistics_are_metrics(tmp_path: Path) -> None:
 
 
 @in_loop
+async def test_the_size_of_a_journal_includes_its_write_ahead_log(tmp_path: Path) -> None:
+    async with Mesh(tmp_path) as mesh:
+        a = await mesh.node("a")
+        directory = tmp_path / "default" / "nodes" / "a"  # a node opens its journal only for durable messages
+        (directory / "messages.sqlite").write_bytes(bytes(300))
+        (directory / "messages.sqlite-wal").write_bytes(bytes(20))
+        assert collected(a)["zmesh_disk_bytes messages"] == 320
+
+
+@in_loop
 async def test_labels_do_not_grow_with_agents_or_peers(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         a = await mesh.node("a")

@@ -383,6 +383,14 @@ def test_the_founding_key_comes_back_from_its_recovery_code(machines: Machines, 
         machines.vault.restore_authority(code, NOW, new_strong_store=True)
 
 
+def test_a_machine_that_has_lost_only_the_founding_key_remains_the_founder_of_its_strong_store(tmp_path):
+    desk = founded(tmp_path)
+    code, store = desk.recovery_code(), desk.authority().strong_founder("desk", NOW)
+    (tmp_path / "lab" / "authority" / "key.msgpack").unlink()
+    desk.restore_authority(code, NOW, new_strong_store=False)
+    assert desk.authority().strong_founder("desk/2", NOW) == store
+
+
 def test_names_are_not_free_after_the_founding_key_was_restored(machines: Machines, tmp_path: Path) -> None:
     machines.vault.rulings().note_members(machines.certificates())
     written_down = machines.desk.recovery_code().replace("-", "\u2013")  # as word processors do

@@ -309,6 +309,14 @@ def test_what_a_node_writes_against_its_own_policy_is_taken_back():
     run_hub_and_phone(hub, phone)
 
 
+def test_a_question_is_about_the_party_if_a_node_has_the_same_name():
+    async def hub(_, network):
+        await network.apply_policy(b'[hub]\nnodes = ["phone"]\nmay.publish-to = ["news"]')
+        assert network.explain_policy("hub may publish to news")[1].is_allowed
+
+    run_hub_and_phone(hub, lambda *_: asyncio.sleep(2.0))
+
+
 def test_a_durable_message_to_a_group_waits_until_its_agent_is_in_that_group():
     """Otherwise the right to publish to one group would be the right to send to any agent."""
     stored, heard = [], []

@@ -13,6 +13,7 @@ import pytest
 
 from tests.integration.meshes import node_of
 from tests.subjects.work import KeyedSubject, WorkSubject
+from tests.testing.directed import directed
 from zmesh import AgentMessage, AgentNetwork, NetworkConfig, NetworkError
 from zmesh.config import PLAIN_SETTINGS, PresetName
 from zmesh.coordinator import keyed, singletons
@@ -300,6 +301,17 @@ def test_other_work_of_the_same_name_is_told_where_it_does_not_run(
         direct(simulation.world, scenario())
     finally:
         simulation.close()
+
+
+@directed
+async def test_other_work_of_the_same_name_is_not_reported_once_it_is_stopped(mesh):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    await a.call(a.coordinator.every, 1, report)
+    await asyncio.sleep(2.0)
+    offer = await b.call(b.coordinator.every, 2, report)
+    await b.call(offer.stop)
+    await asyncio.sleep(2 * singletons.COMPARE_AFTER_S)
+    assert b.incidents("interval_differs") == []
 
 
 def test_no_request_fails_while_nodes_are_restarted_one_after_the_other() -> None:

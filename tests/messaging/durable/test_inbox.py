@@ -1,6 +1,7 @@
 """Durable messages at their receiver, one rule at a time, on the virtual clock."""
 
 import asyncio
+import gc
 from contextlib import suppress
 
 import pytest
@@ -10,7 +11,7 @@ from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers, work_at_b
 from tests.testing.directed import directed
 from zmesh.core.durable import COUNTED_AT_START
-from zmesh.messaging.durable.inbox import MAX_UNCOMMITTED, MESSAGE_BYTES
+from zmesh.messaging.durable.inbox import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedRun
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.wire.data import MAX_POSTED, PostNote, SharesNote
 
@@ -144,6 +145,33 @@ async def test_a_plain_handler_that_fails_within_messages_sent_together_has_each
     receipts = await sender.together(9, [b"first", b"bad", b"last"])
     await sender.handled(receipts[0], receipts[2])
     assert worker.begun == [b"first", b"bad", b"bad", b"last"]
+
+
+@directed
+async def test_leaving_uses_up_no_attempt_of_a_message_that_was_read_from_the_disk(mesh):
+    sender, b = await pair(mesh, durable_attempts=1)
+    await b.agent(9, handler=(first := Worker(pause_s=1000.0)))
+    await sender.send(9, b"long")
+    await mesh.until(lambda: first.begun, 5.0)
+    for _ in range(2):
+        await b.leave()
+        await b.start()
+        await b.agent(9, handler=(again := Worker(pause_s=1000.0)))
+        await mesh.until(lambda: again.begun, 5.0)
+    assert await letters_of(b) == []
+
+
+@directed
+async def test_a_node_keeps_nothing_in_memory_of_a_failed_attempt(mesh):
+    def fail(_):
+        raise ValueError("to be forgotten")
+
+    sender, b = await pair(mesh, durable_attempts=2)
+    await b.agent(9, handler=fail)
+    with pytest.raises(zmesh.NetworkError, match="to be forgotten"):
+        await sender.handled(await sender.send(9, b"x"))
+    gc.collect()
+    assert not [each for each in gc.get_objects() if type(each) is DispatchedRun and "forgotten" in str(each.error)]
 
 
 @directed

@@ -180,6 +180,8 @@ async def test_the_journal_of_a_stopped_node_is_read_and_changed_by_number_and_b
     path = tmp_path / "default" / "nodes" / "a" / "messages.sqlite"
     with zmesh.StoredDeadLetters(path) as journal:
         first, second, third, fourth = journal.all()
+        with pytest.raises(zmesh.UnknownAgent):
+            journal.replay([first.letter], to=True)
         assert (journal.replay([first.letter]), journal.replay([second.letter], to=9)) == (1, 1)
         assert (journal.purge([]), journal.purge([third.letter]), journal.all()) == (0, 1, [fourth])
         assert journal.waiting() == {8: 1, 9: 3, 10: 1}

@@ -51,6 +51,8 @@ def problems(text: str) -> list[tuple[int, str]]:
         ('["vacuum", "mower"]', "[]", 2, "empty"),
         ('"mower"]', '"mow*"]', 2, "Use a role"),
         ('nodes = ["vacuum", "mower"]\n', "", 1, "does not say who"),
+        ('nodes = ["vacuum", "mower"]', 'capabilities = ["claen"]', 2, "nobody would belong to [robots]"),
+        ('["clean"]', '["#"]', 3, "write '>'"),
         ('  "map",', '  "mapp",', 5, "did you mean 'map'"),
         ('"control.>"', '"control.#"', 11, "write '>'"),
         ('"control.>"', '"control.door*"', 11, "a whole word"),
