@@ -31,6 +31,7 @@ pytest_plugins = ["tests.namespaces", "tests.strangers"]
 
 GRACE_S = 5.0
 POLL_S = 0.01
+NEED_ROOT = {"namespaces", "small_disk"}  # fixtures
 WATCHED_FILES = ("socket:", "pipe:", "anon_inode:")  # plus regular files below the test's own directory
 
 # The programs under test inherit both: a shell that runs the tests in the background has them ignore SIGINT, and with
@@ -92,7 +93,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.nodeid.removeprefix("tests/").partition("/")[0] in COMPUTING:
             item.add_marker("computes")
-        if "namespaces" in item.fixturenames:
+        if NEED_ROOT.intersection(item.fixturenames):
             item.add_marker("system")
         if item.get_closest_marker("sweep") and any(item.callspec.indices.values()):
             item.add_marker("slow")

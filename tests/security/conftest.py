@@ -32,6 +32,8 @@ def unprivileged() -> Iterator[Path]:
     yield directory
     if is_root:
         os.seteuid(0)
+    for folder in (directory, *directory.iterdir()):  # only root can empty one that a test has locked
+        folder.chmod(0o700)
     shutil.rmtree(directory)
 
 
