@@ -162,11 +162,12 @@ def test_a_port_that_is_taken_is_named(identity: Identity, tmp_path: Path) -> No
 
 @pytest.mark.parametrize(
     ("host", "says"),
-    [("203.0.113.9", "no such address"), ("nonsense", "no such address"), ("fd00::9", "no such address")],
+    [("203.0.113.9", "no such address"), ("no..name", "no such address"), ("fd00::9", "no such address")],
 )
 def test_a_host_that_is_not_ours_is_named(
     context: zmq.Context[zmq.Socket[bytes]], identity: Identity, host: str, says: str
 ) -> None:
+    """The name has an empty label, so libzmq asks no name server for it."""
     with pytest.raises(ConfigurationError, match=says) as caught:
         bind_port_block(context, identity, host, 0)
     assert host in str(caught.value)
