@@ -282,6 +282,7 @@ async def test_a_node_whose_disk_was_set_back_gets_its_writes_back_and_loses_no_
     place, snapshot = home / "default" / "nodes" / "b", home / "snapshot"
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
+        node_of(a).plane.links.on_disconnected.clear()  # as when b's goodbye ends the link before its connection breaks
 
         await a.state.strong("total").put(b"0")
 

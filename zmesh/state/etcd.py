@@ -106,6 +106,9 @@ class EtcdService:
     def disconnected(self, node_id: str) -> None:
         """Nothing to do: no request was sent to that node."""
 
+    def session_began(self, node_id: str) -> None:
+        """Nothing to do: no node has the log."""
+
     def handle_timeout(self, now: float) -> None:
         """Nothing to do: there are no timers."""
 

@@ -304,6 +304,15 @@ class StrongService:
         if self.member is not None:
             self.member.peer_lost(node_id)
 
+    def session_began(self, node_id: str) -> None:
+        """Forget how far a member's log was: its new process may have an older disk.
+
+        ``disconnected`` is not enough, because a goodbye can end a link before its connection breaks.
+        """
+        member = self.member
+        if member is not None and any(peer.name == node_id and peer.match for peer in member.status().peers):
+            member.peer_lost(node_id)
+
     # -- becoming a member ---------------------------------------------------------------------------------------------
 
     @property
