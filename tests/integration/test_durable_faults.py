@@ -21,6 +21,7 @@ from tests.integration.durable_child import STEPS
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop, until
 from tests.integration.proxy import DATA, PORTS, Proxy
 from tests.integration.test_durable import Child, Handler, child, noted
+from zmesh.storage import journal
 from zmesh.testing import inspect_node
 
 pytestmark = pytest.mark.slow
@@ -299,8 +300,11 @@ async def test_a_sender_whose_disk_is_full_says_so_and_goes_on(home: Path) -> No
 
 
 @pytest.mark.system
+@pytest.mark.parametrize("idle_s", [journal.IDLE_S, 0.5])
 @in_loop
-async def test_a_receiver_whose_disk_is_full_takes_them_when_there_is_space(home: Path) -> None:
+async def test_a_receiver_whose_disk_is_full_takes_them_when_there_is_space(home, monkeypatch, idle_s):
+    """A journal that is idle for long has yet to delete the first message when its disk is full."""
+    monkeypatch.setattr(journal, "IDLE_S", idle_s)
     handler = Handler()  # the limit is one message, so that none is taken if what could not be stored counts
     async with short_of_disk(home, "b", handler, durable_inbox_limit_bytes=60_000) as (a, b, seven, place):
         ballast = fill(place)

@@ -588,6 +588,10 @@ class DurableInbox:
     async def dead_letters(self) -> list[DeadLetter]:
         """All dead letters, the oldest first. Raises ``JournalError``."""
         await self._updates.written()
+        return await self.written_dead_letters()
+
+    async def written_dead_letters(self) -> list[DeadLetter]:
+        """The dead letters that are on the disk already. Raises ``JournalError``."""
         return await called_back(self.table.dead_letters)
 
     async def replay(self, letters: list[int]) -> int:

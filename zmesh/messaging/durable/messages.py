@@ -442,11 +442,10 @@ class DurableMessages:
             return report_with(state, "its agent's node has it; this journal keeps a copy until it is handled")
         past = self._report_ended(inbox, message_id)  # before awaiting, because more messages may end meanwhile
         obstacle = INBOX_FULL if self._pending else inbox.obstacle
-        return (
-            _dead_letter_of(await inbox.dead_letters(), message_id)
-            or past
-            or self._report_obstacle(message_id, obstacle)
-        )
+        # Only a message that has ended can be a dead letter that is not written yet. A full disk delays those for long.
+        has_ended = past is not None or self._runtime.losses.ledger.find("", 0, message_id) is not None
+        letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
+        return _dead_letter_of(letters, message_id) or past or self._report_obstacle(message_id, obstacle)
 
     def _report_obstacle(self, message_id: str, obstacle: str) -> MessageReport | None:
         """The report for a message that this node does not know, while it cannot store messages for its agent."""
