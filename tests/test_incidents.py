@@ -55,6 +55,16 @@ def test_a_flood_of_one_kind_is_limited_and_hides_no_other_kind(log, told):
     assert log.counts()["silent_connection"] == MAX_SOURCES + 5
 
 
+def test_a_lasting_fault_is_listed_until_it_ends_and_is_news_again_afterwards(log, told):
+    for reason in ("for 1 s", "for 2 s"):
+        log.begin(IncidentKind.BLOCKED, source="a", reason=reason)
+    assert [each.reason for each in log.problems()] == ["for 2 s"]
+    log.end(IncidentKind.BLOCKED, source="a")
+    assert log.problems() == []
+    log.begin(IncidentKind.BLOCKED, source="a", reason="again")
+    assert [(each.reason, each.count) for each in told] == [("for 1 s", 1), ("again", 2)]
+
+
 def test_a_settled_incident_is_news_again_for_the_nodes_of_that_machine_only(log):
     def report_all():
         kinds, sources = (IncidentKind.REVOKED, IncidentKind.ONE_SIDED), ("pi", "pi/worker", "pi2")

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 UNKNOWN: Final = "an unknown address"
 MAX_SOURCES: Final = 1024  # reported for each kind: strangers may use any number of addresses
@@ -159,6 +160,7 @@ class IncidentLog:
         self._counts: Counter[IncidentKind] = Counter()
         self._told: dict[IncidentKind, dict[str, None]] = {}  # sources, by kind: no flood of one kind hides another
         self._nameless: dict[IncidentKind, str] = {}  # reasons, by kind
+        self._lasting: dict[IncidentKind, dict[str, Incident]] = {}  # by kind and source
 
     def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False) -> bool:
         """Count an incident, and report it if it is new. Returns whether it was reported.
@@ -170,6 +172,24 @@ class IncidentLog:
             return True
         self._counts[kind] += 1
         return self._tell(kind, source, reason)
+
+    def begin(self, kind: IncidentKind, *, source: str, reason: str) -> None:
+        """Report a fault that lasts, and list it in ``problems`` until ``end``. Later calls only renew its reason."""
+        lasting = self._lasting.setdefault(kind, {})
+        if source in lasting:
+            lasting[source] = replace(lasting[source], reason=reason)
+        elif len(lasting) < MAX_SOURCES:
+            self._counts[kind] += 1
+            lasting[source] = Incident(kind=str(kind), reason=reason, source=source, count=self._counts[kind])
+            self._notify(lasting[source])
+
+    def end(self, kind: IncidentKind, *, source: str) -> None:
+        """The fault of ``begin`` is over, if there was one. When it begins again, it is reported again."""
+        self._lasting.get(kind, {}).pop(source, None)
+
+    def problems(self) -> list[Incident]:
+        """The faults that have begun and not ended."""
+        return [incident for lasting in self._lasting.values() for incident in lasting.values()]
 
     def settle(self, kind: IncidentKind, machine: str) -> None:
         """Forget the reports of one kind about a machine's nodes, so that a new incident is reported again."""

@@ -392,7 +392,7 @@ class Node:
         await self.durable.start()
         self.shared.start()
         if self.config.node_id is None and not self.config.client:
-            self.plane.runtime.spawn(report_messages_elsewhere(self.credentials.idle_journals, self._incidents))
+            self.plane.runtime.tasks.spawn(report_messages_elsewhere(self.credentials.idle_journals, self._incidents))
         self._search = self._planes.new_search(
             self.record,
             self._given(),
@@ -584,7 +584,7 @@ class Node:
         )
 
     def _note_shared_id(self, agent_id: int, other: str) -> None:
-        self.plane.runtime.spawn(self._report_shared_id(agent_id, other))
+        self.plane.runtime.tasks.spawn(self._report_shared_id(agent_id, other))
 
     async def _report_shared_id(self, agent_id: int, other: str) -> None:
         await asyncio.sleep(self._settling_s)  # the old node of an agent that moves closes it, perhaps unknown here yet

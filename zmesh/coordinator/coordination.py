@@ -165,7 +165,7 @@ class Coordination:
         checked_lock_name(name)
         periodic = Periodic(name, interval_s, work, source, self._store, self._runtime.wall_ms, self._incidents)
         offer = await self._offer(name, periodic.run, ttl_s)
-        self._runtime.spawn(periodic.compare(offer))
+        self._runtime.tasks.spawn(periodic.compare(offer))
         return offer
 
     async def _offer(self, name: str, work: Work, ttl_s: float) -> Singleton:
@@ -255,7 +255,7 @@ class Coordination:
         if not self._is_following:
             self._is_following = True
             self._links.on_disconnected.append(self._nodes_changed)
-            self._runtime.spawn(self._follow_nodes())
+            self._runtime.tasks.spawn(self._follow_nodes())
 
     async def _follow_nodes(self) -> None:
         async for event in self._registry.watch():
@@ -291,7 +291,7 @@ class Coordination:
             return True
         if not self._is_healing:
             self._is_healing = True
-            self._runtime.spawn(self._review_when_healed())
+            self._runtime.tasks.spawn(self._review_when_healed())
         return False
 
     async def _review_when_healed(self) -> None:
@@ -332,4 +332,4 @@ class Coordination:
         for singleton in self._singletons.values():
             singleton.begin()
         for keyed in self._keyed.values():
-            self._runtime.spawn(keyed.rest(is_on=False))
+            self._runtime.tasks.spawn(keyed.rest(is_on=False))

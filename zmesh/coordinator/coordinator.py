@@ -482,7 +482,7 @@ class Maintenance:
             self._since = self._runtime.loop.time() if is_on else None
             self._announce(is_on)
             if is_on:
-                self._runtime.spawn(self._coordination.rest())
+                self._runtime.tasks.spawn(self._coordination.rest())
             else:
                 self._coordination.resume()
 
@@ -549,7 +549,7 @@ class Maintenance:
         return Unfinished(**{"handlers": 0, "queued": 0, "unacknowledged": 0} | left)
 
     def _asked(self, outbox: Outbox, note: AskDrain) -> None:
-        self._runtime.spawn(self._receive_drain(outbox, note))
+        self._runtime.tasks.spawn(self._receive_drain(outbox, note))
 
     async def _receive_drain(self, outbox: Outbox, note: AskDrain) -> None:
         node_id, refusal, left = outbox.origin.node_id, "", {}

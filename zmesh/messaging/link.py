@@ -242,7 +242,7 @@ class Link(Outbox):
         if len(payload) <= ATTACHMENT_BYTES:
             self._send_chunk(route, memoryview(payload), 0, correlation, None)
         else:
-            self._runtime.spawn(self._answer_in_chunks(route, payload, correlation))
+            self._runtime.tasks.spawn(self._answer_in_chunks(route, payload, correlation))
 
     async def _answer_in_chunks(self, route: Route, payload: bytes, correlation: int) -> None:
         try:

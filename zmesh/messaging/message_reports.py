@@ -50,7 +50,7 @@ class MessageReports:
 
     def asked(self, outbox: Outbox, note: AskMessageReport) -> None:
         """Answer another node that asks."""
-        self._runtime.spawn(self._answer(outbox, note))
+        self._runtime.tasks.spawn(self._answer(outbox, note))
 
     async def _answer(self, outbox: Outbox, note: AskMessageReport) -> None:
         report = await self.find(note.message_id)

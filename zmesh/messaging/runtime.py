@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import Carrier
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.tracing import Tracing
+from zmesh.process.tasks import Tasks
 from zmesh.security.access import AccessControl, EmptyDirectory
 from zmesh.security.sealing import Sealer
 from zmesh.statistics import Counters, DurationCounter
@@ -53,10 +54,10 @@ class NodeRuntime:
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
         self.tracing = Tracing(node_id)
         self.incidents = incidents
+        self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
         self._on_tick: list[Callable[[float], None]] = []
         self._tick_timer: asyncio.TimerHandle | None = None
         self._tick_due = 0.0
-        self._tasks: dict[asyncio.Task[None], None] = {}  # in order, so that a simulation is repeatable
 
     def wall_ms(self) -> int:
         """The wall clock, in ms since the epoch."""
@@ -94,19 +95,14 @@ class NodeRuntime:
         self.loop_delays.add(max(0.0, now - self._tick_due))
         self._tick_due = now + TICK_S
         for callback in self._on_tick:
-            callback(now)
-
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background, until the node leaves at the latest."""
-        task = self.loop.create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
+            try:
+                callback(now)
+            except Exception as error:  # noqa: BLE001 - the other parts still need their tick
+                self.tasks.failed(getattr(callback, "__qualname__", "tick"), error, ", and starts again")
 
     async def close(self) -> None:
         """Cancel the background work."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self.tasks.close()
         if self._tick_timer is not None:
             self._tick_timer.cancel()
 

@@ -109,7 +109,7 @@ class AuditSearch:
     # -- for other nodes -----------------------------------------------------------------------------------------------
 
     def _asked(self, outbox: Outbox, note: AskAudit) -> None:
-        self._runtime.spawn(self._answer(outbox, note))
+        self._runtime.tasks.spawn(self._answer(outbox, note))
 
     async def _answer(self, outbox: Outbox, note: AskAudit) -> None:
         if self._runtime.access.may(outbox.origin.node_id, Act.ADMINISTER):

@@ -209,10 +209,10 @@ class Auditor:
         self.summarize()
         if not self._is_looking:  # on a busy machine, reading them can take longer than the interval
             self._is_looking = True
-            self._runtime.spawn(self._look_at_rulings())
+            self._runtime.tasks.spawn(self._look_at_rulings())
         if self._checkpoint_at is not None and now >= self._checkpoint_at:
             self._checkpoint_at, self._checkpointed_at = None, now
-            self._runtime.spawn(self._have_countersigned())
+            self._runtime.tasks.spawn(self._have_countersigned())
 
     def summarize(self) -> None:
         """Write one entry for all refusals of the same kind since the last call."""

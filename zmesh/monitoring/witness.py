@@ -130,10 +130,10 @@ class Witness:
 
     def _asked_to_sign(self, outbox: Outbox, note: AskCountersignature) -> None:
         end = LogEnd(note.log, note.number, note.hash)
-        self._runtime.spawn(self._answer(outbox, note.ticket, outbox.origin.node_id, end))
+        self._runtime.tasks.spawn(self._answer(outbox, note.ticket, outbox.origin.node_id, end))
 
     def _asked(self, outbox: Outbox, note: AskCheckpoints) -> None:
-        self._runtime.spawn(self._answer(outbox, note.ticket, note.node_id, None))
+        self._runtime.tasks.spawn(self._answer(outbox, note.ticket, note.node_id, None))
 
     async def _answer(self, outbox: Outbox, ticket: int, node_id: str, end: LogEnd | None) -> None:
         files = self._files

@@ -106,7 +106,7 @@ class Channel:
         queue.queued_bytes += len(data)
         if not queue.is_busy:
             queue.is_busy = True
-            self._runtime.spawn(self._drain(queue))
+            self._runtime.tasks.spawn(self._drain(queue))
 
     async def _drain(self, queue: _StateQueue) -> None:
         try:

@@ -468,7 +468,7 @@ class DurableInbox:
         if not may_send:  # the policy may have changed while they waited
             self._runtime.loop.call_soon(self._not_admitted, effect.run, part, may_send)
         elif effect.must_count_first or stored.payloads is None or self._updates.uncommitted >= MAX_UNCOMMITTED:
-            self._runtime.spawn(self._count_and_deliver(effect, part, stored))
+            self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
         else:
             self._give(DispatchedRun(effect.run, part.last, stored, effect.attempt, 0))
 
@@ -1034,7 +1034,7 @@ class PostNotes:
         for part in _parts(note):
             payload = encode_post(part)
             if len(payload) > INLINE_BYTES:
-                self._runtime.spawn(_send_large(route, payload))
+                self._runtime.tasks.spawn(_send_large(route, payload))
             elif link.closed is None:
                 link.append(route, payload)  # even without credit: it is small, and makes room at the sender
 

@@ -122,7 +122,7 @@ class DurableMessages:
             except JournalError as error:
                 reason = f"{error}; until then its messages wait"
                 self._incidents.report(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
-                self._runtime.spawn(self.keep_opening())
+                self._runtime.tasks.spawn(self.keep_opening())
 
     async def keep_opening(self) -> None:
         """Try to open the journal until that succeeds, because another process may hold the file for now.
@@ -318,7 +318,7 @@ class DurableMessages:
         """Process a note about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
             if note.asked and self._storage is not None and not self._storage.exists():
-                self._runtime.spawn(self._open_and_answer(node_id, note))
+                self._runtime.tasks.spawn(self._open_and_answer(node_id, note))
             return
         if note.journal_id == self._journal.journal_id:
             self.outbox.receive_note(node_id, note)
@@ -352,7 +352,7 @@ class DurableMessages:
             )
             self._incidents.report(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
         elif len(self._pending) == 1:
-            self._runtime.spawn(self._open_for_pending())
+            self._runtime.tasks.spawn(self._open_for_pending())
 
     def has_room(self, post: Post) -> bool:
         """Whether the inbox has room for a Post. An empty one accepts any Post, whatever the limit is."""

@@ -448,7 +448,7 @@ class DurableOutbox:
     def _begin_to_move(self, chosen: list[tuple[OutboxRun, int]]) -> None:
         if chosen:
             self._moving |= dict.fromkeys(run for run, _ in chosen)
-            self._runtime.spawn(self._move(chosen))
+            self._runtime.tasks.spawn(self._move(chosen))
 
     def _moving_streams(self) -> set[tuple[int, int]]:
         """The streams with messages that are not stored for another agent yet."""
@@ -885,7 +885,7 @@ class PostQueues:
         queue.waiting.append(post)
         if not queue.is_busy:
             queue.is_busy = True
-            self._runtime.spawn(self._send_queue(post.node_id, queue))
+            self._runtime.tasks.spawn(self._send_queue(post.node_id, queue))
 
     def review(self) -> None:
         """Find the connections that are over."""

@@ -539,7 +539,7 @@ class NeighbourLink:
         self._queue.append(_Waiting(payload, credit, own))
         if not self._is_busy:
             self._is_busy = True
-            self._runtime.spawn(self._send_queue())
+            self._runtime.tasks.spawn(self._send_queue())
 
     async def _send_queue(self) -> None:
         try:

@@ -70,7 +70,7 @@ class Queues:
                 self._close(message)
                 continue
             queued.append(message)
-            self._runtime.spawn(self.follow(message))
+            self._runtime.tasks.spawn(self.follow(message))
         return queued
 
     async def _send(self, message: QueuedMessage) -> bool:
