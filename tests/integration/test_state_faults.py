@@ -26,7 +26,7 @@ from tests.integration.processes import start
 from tests.integration.test_durable_faults import fill, small_disk
 from zmesh import ConsistencyLevel
 from zmesh.core.raft import RaftStatus
-from zmesh.state.strong.service import VoterSettings
+from zmesh.state.strong.voters import VoterSettings
 from zmesh.testing import inspect_node
 
 VOTERS = 3

@@ -15,8 +15,8 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.core.raft import RaftSettings
 from zmesh.state.strong.disk import MemberFile
-from zmesh.state.strong.service import VoterPlanner
 from zmesh.state.strong.store import StrongValue
+from zmesh.state.strong.voters import VoterPlanner
 
 
 @in_loop

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from zmesh.core.raft import Configuration
-from zmesh.state.strong.service import AvailableNode, PlannedMembers, VoterPlanner, VoterSettings
+from zmesh.state.strong.voters import AvailableNode, PlannedMembers, VoterPlanner, VoterSettings
 
 GROUP = Configuration(("a", "b", "c"))
 READY = {"a": True, "b": True, "d": True}

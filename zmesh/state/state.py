@@ -42,7 +42,7 @@ from zmesh.state.levels import (
     decode_causes,
     notes_of,
 )
-from zmesh.state.strong.service import MemberSettings, StrongService, VoterSettings
+from zmesh.state.strong.service import MemberSettings, StrongService
 from zmesh.state.strong.store import (
     TIMEOUT_S,
     Fence,
@@ -52,6 +52,7 @@ from zmesh.state.strong.store import (
     Transaction,
     transact,
 )
+from zmesh.state.strong.voters import VoterSettings
 from zmesh.state.values import (
     Counter,
     Document,
