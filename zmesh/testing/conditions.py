@@ -7,7 +7,7 @@ import hashlib
 import math
 import random
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import NormalDist
 from typing import Final
@@ -265,6 +265,16 @@ class Disk:
         for change in self._changes[:kept]:
             _apply(self._durable_entries, change)
         self._entries = dict(self._durable_entries)
+        self._changes.clear()
+
+    def snapshot(self) -> dict[str, bytes]:
+        """The content of every file at this moment, for ``restore``."""
+        return {name: bytes(inode.data) for name, inode in self._entries.items()}
+
+    def restore(self, files: Mapping[str, bytes]) -> None:
+        """Replace all files with these."""
+        self._entries = {name: _Inode(bytearray(data), bytearray(data)) for name, data in files.items()}
+        self._durable_entries = dict(self._entries)
         self._changes.clear()
 
     def flip_bit(self) -> str:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import heappop, heappush
 from typing import Any, Final, Protocol
 
@@ -448,6 +448,15 @@ class Host:
             self._disk.power_off()
         self._end()
         self.has_power = False
+
+    def restore_disk(self, files: Mapping[str, bytes]) -> None:
+        """End the process, and set the disk back to what ``disk.snapshot()`` has returned. ``{}`` is an empty disk.
+
+        The node keeps its name and its key. It forgets its last incarnation, so that only its clock gives the next.
+        """
+        self.kill()
+        self.disk.restore(files)
+        self.incarnation = 0
 
     def _end(self) -> None:
         self.changed_at = self.world.now
