@@ -89,6 +89,7 @@ class IncidentKind(enum.StrEnum):
     MESSAGES_ELSEWHERE = "messages_elsewhere"  # durable messages wait in the journal of a node that does not run
     WORK_FAILED = "work_failed"  # a singleton or periodic work has raised an error
     WORK_GOES_ON = "work_goes_on"  # work was cancelled and does not end, so it may be done twice
+    SLOW_LEASE = "slow_lease"  # the strong store renews leases slowly, so a take-over of work would take longer
     INTERVAL_DIFFERS = "interval_differs"  # two nodes offer periodic work of one name at different intervals
     SHARED_WORK_NAME = "shared_work_name"  # two nodes offer periodic work of one name from different files
     RUNS_LEFT_OUT = "runs_left_out"  # runs of periodic work were skipped

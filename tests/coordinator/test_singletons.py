@@ -140,6 +140,44 @@ async def test_work_pauses_while_its_lease_is_not_renewed_and_then_goes_on(mesh)
     assert (work.begun, work.ended_at) == (["first"], {})
 
 
+async def keep_busy(mesh, name, for_s):
+    """Let a node compute for 0.7 s at a time."""
+    until = mesh.now + for_s
+    while mesh.now < until:
+        with mesh.paused(name):
+            await asyncio.sleep(0.7)
+        await asyncio.sleep(0.0005)
+
+
+async def holder_under_a_slow_leader(mesh, work):
+    first, _, _ = await holder_and_next(mesh, work)
+    await keep_busy(mesh, "hub", 7.0)
+    return first
+
+
+@directed
+async def test_work_goes_on_under_a_slow_leader_and_the_next_holder_waits_longer(mesh):
+    work = Work(mesh)
+    first = await holder_under_a_slow_leader(mesh, work)
+    before = len(work.steps)
+    await keep_busy(mesh, "hub", 2.0)
+    assert len(work.steps) - before >= 2.0 / STEP_S
+    assert "to renew a lease" in first.incidents("slow_lease")[0]
+    killed_at = mesh.now
+    mesh.kill("first")
+    await work.until_begun("first", "hub", within_s=9.0)
+    assert work.began_at["hub"] - killed_at > 4 * TRUST_S
+
+
+@directed
+async def test_a_take_over_is_quick_again_once_the_leader_is(mesh):
+    work = Work(mesh)
+    await holder_under_a_slow_leader(mesh, work)
+    await asyncio.sleep(12.0)
+    mesh.kill("first")
+    await work.until_begun("first", "hub", within_s=2.0)
+
+
 @directed
 async def test_work_survives_an_event_loop_that_stands_still(mesh):
     work = Work(mesh)

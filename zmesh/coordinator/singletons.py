@@ -9,6 +9,8 @@ That may be a mistake, so these rules ensure that two nodes never work at once:
 2. No step of the work starts after that time, even if the process was suspended and its timers are late
    (``while_held``).
 3. The next holder starts ``trust_s`` after the lease has ended, unless the previous one has reported that it is done.
+
+``trust_s`` grows while renewals are slow (``leases.py``).
 """
 
 from __future__ import annotations
@@ -24,11 +26,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zmesh.coordinator.leases import LeaseTrust
 from zmesh.core.backoff import Backoff
 from zmesh.core.strong import GRACE, Delete, KeyValue, Put
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.process.loop import finished
+from zmesh.process.tasks import Tasks
 from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import (
     ANSWER_S,
@@ -171,6 +175,7 @@ class Singleton:
         self._work, self._store, self._own, self._ttl_s = work, store, own.encode(), checked_lock_ttl(ttl_s)
         self._trust_s, self._is_gone, self._incidents = trust_s, is_gone, incidents
         self._queue, self._mark = f"{WORK}{name}{QUEUE}/", f"{WORK}{name}/at-work"
+        self._tasks = Tasks(incidents)
         self._task: asyncio.Task[None] | None = None
         self._clearing: asyncio.Task[None] | None = None
         self._is_to_clear = False
@@ -228,8 +233,8 @@ class Singleton:
             failure: BaseException | None = None
             try:
                 await term.acquire()
-                await self._begin(term)
-                failure = await self._hold(term)
+                trust = await self._begin(term)
+                failure = await self._hold(term, trust)
             except NetworkError as error:
                 if self._is_known.done():
                     await retry.pause(error)
@@ -259,13 +264,16 @@ class Singleton:
                     logger.info("%s is gone, and so is its place in the queue for %s", process_of(place), self.name)
                     await self._store.revoke(place.lease, ANSWER_S)
 
-    async def _begin(self, term: Lock) -> None:
+    async def _begin(self, term: Lock) -> LeaseTrust:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started."""
         if (before := await self._store.value(self._mark, ANSWER_S)) is not None:
             _, _, trust_s = process_of(before).partition(" trust ")
             await asyncio.sleep(float(trust_s or TRUST_S) * GRACE)  # earlier versions do not store the time
-        mark = b"%s trust %g" % (self._own, self._trust_s)
-        await change(self._store, (), (Put(self._mark, mark),), ANSWER_S, term.fence)
+        done = await change(self._store, (), self._marking(self._trust_s), ANSWER_S, term.fence)
+        return LeaseTrust(self.name, self._store, term, self._mark, self._marking, self._incidents, done.revision)
+
+    def _marking(self, trust_s: float) -> tuple[Put]:
+        return (Put(self._mark, b"%s trust %g" % (self._own, trust_s)),)
 
     async def _pause(self, failure: BaseException) -> None:
         logger.error("the work %s has failed", self.name, exc_info=failure)
@@ -279,22 +287,25 @@ class Singleton:
 
     # -- the work ------------------------------------------------------------------------------------------------------
 
-    async def _hold(self, term: Lock) -> BaseException | None:
+    async def _hold(self, term: Lock, trust: LeaseTrust) -> BaseException | None:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
         work = asyncio.get_running_loop().create_task(while_held(self._call, term), name=f"zmesh {self.name}")
         self.is_running = True
+        adapting = self._tasks.keep(f"lease of {self.name}", trust.adapt)
         try:
             looks = 0  # failed checks, which are counted to leave out time in which this process was suspended
             while not term.is_lost and looks < PATIENCE:
+                held_until = term.held_until
                 if not work.done():
                     await asyncio.wait((work,), timeout=LOOK_S)
                 elif (failure := _failure_of(work)) is not None:
                     return failure
                 else:
                     await asyncio.sleep(LOOK_S)  # the work is done, and does not start again while this node is up
-                looks = 0 if term.is_held else looks + 1
+                looks = 0 if term.is_held or term.held_until > held_until else looks + 1  # a late renewal counts
         finally:
             work.cancel()
+            adapting.cancel()
             await finished(self._end(work, term))
             self.is_running = False
         return None

@@ -817,17 +817,22 @@ class HeldLease:
     The holder counts from before it sent the request, the leader from the later moment at which it granted it.
     """
 
-    __slots__ = ("_asked_at", "_trust_s", "lease_id", "ttl_s")
+    __slots__ = ("_asked_at", "_promised_until", "lease_id", "trust_s", "ttl_s")
 
     def __init__(self, lease_id: int, ttl_s: float, asked_at: float) -> None:
         """``asked_at`` is when the ``GrantLease`` was first sent."""
         self.lease_id = lease_id
-        self.ttl_s = self._trust_s = ttl_s
+        self.ttl_s = self.trust_s = ttl_s
         self._asked_at = asked_at
+        self._promised_until = 0.0
 
-    def trust(self, for_s: float) -> None:
-        """Rely on the lease for only ``for_s`` after each renewal, and renew it correspondingly more often."""
-        self._trust_s = min(for_s, self.ttl_s)
+    def trust(self, for_s: float, *, is_in_use: bool = False) -> None:
+        """Rely on the lease for only ``for_s`` after each renewal, and renew it correspondingly more often.
+
+        If the lease ``is_in_use``, a shorter time applies from the next renewal on.
+        """
+        self._promised_until = self.trusted_until if is_in_use else 0.0
+        self.trust_s = min(for_s, self.ttl_s)
 
     def renewed(self, asked_at: float) -> None:
         """Note a granted renewal, whose request was sent at ``asked_at``. Answers may arrive in any order."""
@@ -845,11 +850,11 @@ class HeldLease:
     @property
     def trusted_until(self) -> float:
         """As ``ends_at``, but with the shorter time set by ``trust``."""
-        return self._asked_at + self._trust_s
+        return max(self._asked_at + self.trust_s, self._promised_until)
 
     @property
     def renew_at(self) -> float:
-        return self._asked_at + self._trust_s / RENEWALS
+        return self._asked_at + self.trust_s / RENEWALS
 
 
 # -- watchers ----------------------------------------------------------------------------------------------------------

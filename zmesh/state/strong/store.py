@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import logging
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
@@ -184,7 +185,8 @@ class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 TICK_S: Final = 0.05
 ASK_S: Final = 1.0  # timeout of a renewal, before the next attempt; longer for long leases
-PATIENCE_SHARE: Final = 4  # the part of a lease's duration that a renewal may take
+PATIENCE_SHARE: Final = 4  # the part of a lease's duration that a renewal may take; twice that if the last was slow
+MEASURED: Final = 5  # the last renewals, which tell how slow the store is
 
 END_AGAIN_S: Final = 0.5  # before the next attempt to revoke a lease
 
@@ -207,6 +209,9 @@ class HeldLeases:
         self._ending: asyncio.Task[None] | None = None
         self._is_closed = False
         self._failure: NetworkError | None = None  # the error of the last renewal
+        self._took_s = deque([0.0] * MEASURED, MEASURED)
+        # How long renewals take now. The slowest is left out: one election or pause does not make the store slow.
+        self.renewal_s = 0.0
 
     def hold(self, lease: HeldLease, lost: Callable[[], None]) -> None:
         """Start to renew a lease."""
@@ -255,12 +260,17 @@ class HeldLeases:
 
     async def _ask(self, asked_at: float, leases: list[int]) -> None:
         patience_s = min(self._held[lease][0].ttl_s for lease in leases) / PATIENCE_SHARE
+        if self._failure is not None or 2 * self._took_s[-1] > patience_s:
+            left_s = min(lease.ends_at for lease, _ in self._held.values()) - asked_at
+            patience_s = max(patience_s, min(2 * patience_s, left_s))
         try:
             renewed = await self._renew_all(leases, max(ASK_S, patience_s))
         except NetworkError as error:
             self._failure = error
             return  # the next turn tries again, until the lease expires
         self._failure = None
+        self._took_s.append(self._clock() - asked_at)
+        self.renewal_s = sorted(self._took_s)[-2]
         for lease in renewed:
             if lease in self._held:
                 self._held[lease][0].renewed(asked_at)
@@ -685,6 +695,13 @@ class Lock:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.release()
+
+
+def lease_of(lock: Lock) -> HeldLease:
+    """The lease of a lock that was acquired. Raises ``LeaseGone`` after its release."""
+    if lock._lease is None:
+        raise LeaseGone
+    return lock._lease
 
 
 class ElectedLeader(NamedTuple):
