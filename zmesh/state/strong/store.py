@@ -56,6 +56,15 @@ class StrongStore(ABC):
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
         self.held_leases = HeldLeases(clock, self.renew, self.revoke)
+        self.on_absence: list[Callable[[str], None]] = []  # they get each new ``absence``, and "" when it is over
+
+    @property
+    def absence(self) -> str:
+        """Why the store cannot be used now, and which machines to start; "" if nothing of the kind is known.
+
+        A store that is slow, holds a short election, or was never created is not absent. Asking costs nothing.
+        """
+        return ""
 
     @property
     @abstractmethod
