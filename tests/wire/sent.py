@@ -36,4 +36,4 @@ def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
 
 
 def post_as_sent(post: Post) -> Post:
-    return Post(post.journal_id, [_plain(message) for message in post.messages])
+    return Post(post.journal_id, [_plain(message) for message in post.messages], post.epoch, post.terms)

@@ -645,11 +645,28 @@ class TracedMessage(PostedMessage, frozen=True):
     trace: TraceHeaders | None = None
 
 
+MAX_WANTED_CHARS: Final = 4096  # of the text that names a capability or a queue
+
+
+class PostTerms(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What holds for the messages of a Post from index ``at`` on, until the next terms."""
+
+    at: _Number
+    epoch: _Number  # of the process that has numbered them; 0 if it is not known
+    oldest: _Number  # the sender has no message of their stream below this number
+    wanted: Annotated[str, Meta(max_length=MAX_WANTED_CHARS)] = ""  # the capability or the queue of shared messages
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # that each has had at other agents
+    is_suspect: bool = False  # a node was lost while it had them
+    origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose jobs the sender has taken over
+
+
 class Post(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Messages from one sender's journal, in the order of their streams."""
 
     journal_id: _JournalId
     messages: Annotated[list[PostedMessage], Meta(min_length=1, max_length=MAX_POSTED)]
+    epoch: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the terms
+    terms: Annotated[list[PostTerms], Meta(max_length=MAX_POSTED)] = []
 
 
 class _ReceivedPost(Post, frozen=True):
@@ -672,6 +689,18 @@ class HandledNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     number: _PostNumber
     outcome: Annotated[str, Meta(max_length=40)]
     error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
+    epoch: _Number = 0  # of the message
+
+
+class SpanNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The messages of a stream from ``first`` to ``last`` that were numbered in one epoch."""
+
+    to_agent: _AgentId
+    priority: _Priority
+    epoch: _Number
+    first: _Number
+    last: _Number
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # in ``PostNote.tried``
 
 
 class SharesNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -684,6 +713,8 @@ class SharesNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     priority: _Priority
     last: _Number
     left: Annotated[list[tuple[_PostNumber, _PostNumber]], Meta(max_length=MAX_POSTED)]
+    # The epochs that the sender remembers, each with its last number. It says nothing about other messages.
+    known: Annotated[list[tuple[_Number, _Number]], Meta(max_length=MAX_POSTED)] = []
 
 
 class PostNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -700,6 +731,16 @@ class PostNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ended: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
     asked: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []  # answered by ``shares`` or ``ended``
     shares: Annotated[list[SharesNote], Meta(max_length=MAX_POSTED)] = []  # from the sender of the messages
+    # duplicates up to ``last``, of an earlier epoch: unlike ``kept``, this says nothing about the end of the stream
+    had: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    # the stream has other messages under the numbers from ``first`` to ``last``: the sender must give new ones
+    taken: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []
+    tried: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []  # the attempts of shared messages
+    # from the sender, who would give messages to other agents: answered by ``gone``, ``tried`` and ``released``
+    recalled: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
+    gone: Annotated[list[SpanNote], Meta(max_length=MAX_POSTED)] = []  # have ended here, or were handed on
+    # no message after ``last`` has begun, and none begins before the sender has sent ``shares``
+    released: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
 
 
 _post_decoder = msgspec.msgpack.Decoder(_ReceivedPost)
