@@ -63,7 +63,7 @@ def test_a_copy_is_whole_and_commits_go_on_meanwhile(
         busy.ended.wait()
         identity = journal.journal_id
     assert commits[1] - commits[0] > 5
-    assert sorted(path.name for path in quick_directory.iterdir()) == ["copy", "j"]
+    assert sorted(path.name for path in quick_directory.iterdir()) == ["copy", "j", "j-reserve"]
     with opened(quick_directory / "copy", schema=kind.schema) as journal:
         numbers = kind(journal).numbers()
         assert numbers == list(range(1, len(numbers) + 1))
@@ -187,7 +187,7 @@ def test_an_incomplete_copy_changes_nothing(tmp_path: Path, kind: type[Store]) -
     with pytest.raises(JournalError, match="not a finished copy"):
         restore(copy, tmp_path / "j")
     assert (tmp_path / "j").read_bytes() == before
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["copy", "copy-wal", "j"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["copy", "copy-wal", "j", "j-reserve"]
 
 
 @each_kind

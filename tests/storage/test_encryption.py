@@ -108,7 +108,7 @@ def test_a_lost_key_is_said_and_nothing_is_taken_for_damaged(keystore: Keystore,
     with pytest.raises(JournalError, match="holds no key: it must have 64 hexadecimal digits") as told:
         read(file)
     assert "'secret'" not in str(told.value)
-    assert [path.name for path in file.parent.iterdir()] == [file.name]
+    assert sorted(path.name for path in file.parent.iterdir()) == [file.name, f"{file.name}-reserve"]
     key.write_bytes(kept)
     assert read(file) == {"key": SECRET}
 

@@ -36,6 +36,7 @@ from zmesh.errors import JournalError, KeystoreError
 from zmesh.model import now_ms
 from zmesh.security.keys import FileLock, explained, make_directory, sync_directory, write_private
 from zmesh.storage.encryption import StorageKey, find_key
+from zmesh.storage.reserve import with_shared_reserve
 
 logger = logging.getLogger("zmesh.audit")
 
@@ -177,7 +178,7 @@ class AuditFiles:
 
     # -- appending -----------------------------------------------------------------------------------------------------
 
-    def append(self, entries: Sequence[AuditEntry]) -> LogEnd:
+    def append(self, entries: Sequence[AuditEntry], *, may_use_reserve: bool = False) -> LogEnd:
         """Write all entries or none. Returns the new end of the log, once they are on the disk.
 
         Raises ``KeystoreError``.
@@ -189,6 +190,8 @@ class AuditFiles:
             )
         make_directory(self.directory)
         with self.locked(), explained("write the audit log in", self.directory):
+            if may_use_reserve:  # not for the entries of a node, which can wait, and would use it up
+                return with_shared_reserve(self.directory, lambda: self._append(entries))
             return self._append(entries)
 
     @contextmanager
@@ -538,7 +541,7 @@ def note_at_once(mesh_directory: Path, entries: Iterable[AuditEntry]) -> None:
     If this fails, nothing is undone, but an error is logged.
     """
     try:
-        AuditFiles(mesh_directory).append(list(entries))
+        AuditFiles(mesh_directory).append(list(entries), may_use_reserve=True)
     except KeystoreError as error:
         logger.error("an act of administration is missing in the audit log: %s", error)  # its text has all details
 

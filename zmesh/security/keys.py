@@ -31,6 +31,7 @@ from zmesh.core.rulings import FINGERPRINT_BYTES, KeyNames
 from zmesh.core.trust import KEY_BYTES
 from zmesh.errors import KeystoreError
 from zmesh.process.forks import locked_descriptors
+from zmesh.storage.reserve import with_shared_reserve
 
 
 class HoldsSecrets:
@@ -194,7 +195,7 @@ def make_directory(path: Path) -> None:
     with explained("make", path):
         path.parent.mkdir(parents=True, exist_ok=True, mode=DIRECTORY_MODE)
         try:
-            path.mkdir(mode=DIRECTORY_MODE)
+            with_shared_reserve(path, lambda: path.mkdir(mode=DIRECTORY_MODE))
         except FileExistsError:
             if not path.is_dir():
                 raise KeystoreError(f"{path} is not a directory: remove it, {_ELSEWHERE}") from None
@@ -243,13 +244,17 @@ def write_private(path: Path, data: bytes) -> None:
     When this returns, the new content is on the disk. If it raises ``KeystoreError``, the old file is still there.
     """
     temporary = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
-    with explained("write", path):
+
+    def write() -> None:
         try:
             _write_synced(temporary, data)
             temporary.rename(path)
         except OSError:
             temporary.unlink(missing_ok=True)
             raise
+
+    with explained("write", path):
+        with_shared_reserve(path, write)
         sync_directory(path.parent)
 
 

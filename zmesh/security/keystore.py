@@ -7,6 +7,7 @@
         key.msgpack            the founding key: only where the mesh was founded, or the key was restored
         ledger.msgpack         certificates and invitations that this machine has issued
     HOME/MESH/tokens.msgpack   hashes of the tokens for this machine's gateways (tokens.py)
+    HOME/MESH/reserve          space for starting on a full disk (storage/reserve.py)
     HOME/MESH/audit/           the audit log of this machine and its nodes (audit.py)
     HOME/MESH/nodes/NAME/
         identity.msgpack       the node's keys and certificate
@@ -18,6 +19,7 @@
         addresses              the last known addresses of members
         messages.sqlite        durable messages
         state.sqlite strong.sqlite   shared state
+        *.sqlite-reserve       space for deleting on a full disk
 
 A new mesh directory is filled under another name and then renamed. So two processes that start at the same time cannot
 found two meshes in it.
@@ -96,6 +98,7 @@ from zmesh.security.keys import (
 )
 from zmesh.security.rulings import Rulings
 from zmesh.security.tls_certificates import is_local
+from zmesh.storage.reserve import keep_shared_reserve
 
 logger = logging.getLogger("zmesh")
 
@@ -284,6 +287,7 @@ class Keystore:
             except BaseException:
                 lock.release()
                 raise
+            keep_shared_reserve(self._directory)
             return claimed
 
     def renew(self, identity: Identity, *, client: bool, now_ms: int) -> Identity:

@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from zmesh.errors import JournalError
 from zmesh.storage.encryption import connect_encrypted, encrypt_file, find_key, is_plain
+from zmesh.storage.reserve import LEAST_BYTES, reserve_of
 
 # -- kinds of files ----------------------------------------------------------------------------------------------------
 
@@ -130,13 +131,28 @@ def open_file(path: Path, schema: Schema) -> OpenedFile:
     A file that cannot be read is renamed, and replaced with a new one. Raises ``JournalError``.
     """
     try:
-        return _open_or_replace(path, schema)
+        return _open_with_reserve(path, schema)
     except sqlite3.Error as error:
         raise explain(error, path) from error
     except OSError as error:
         raise JournalError(f"the journal {path} cannot be opened ({error.strerror}): check {error.filename}") from error
     except Unreadable as error:
         raise JournalError(f"the journal {path}, just made, cannot be read ({error}): check the disk") from error
+
+
+def _open_with_reserve(path: Path, schema: Schema) -> OpenedFile:
+    try:
+        return _open_or_replace(path, schema)
+    except sqlite3.Error as error:
+        if not is_of_full_disk(error) or not path.exists():
+            raise
+    with reserve_of(path).lent(LEAST_BYTES):
+        return _open_or_replace(path, schema)
+
+
+def is_of_full_disk(error: Exception) -> bool:
+    """SQLite reports a full quota, and a file that may not grow, as a failed write."""
+    return getattr(error, "sqlite_errorcode", None) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
 
 
 def explain(error: sqlite3.Error, path: Path) -> JournalError:

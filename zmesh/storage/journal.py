@@ -8,6 +8,9 @@ briefly to share the fsync of the next task.
 
 After a time without writes, the thread returns the file's free pages to the disk.
 
+A task that adds data claims room for it first (reserve.py). When the disk is full, a group is tried again in ever
+smaller parts, so that only such tasks fail. So a task may be executed again after its effect was undone.
+
 Tasks are reported as done after the COMMIT, and so after the fsync, in the order of submission. There is one call for
 the whole group: if ``call`` is an event loop's ``call_soon_threadsafe``, the loop wakes up once.
 """
@@ -21,6 +24,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
@@ -28,11 +32,13 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, Generic, TypeVar
 
 from zmesh.errors import JournalError
-from zmesh.storage.files import JournalLoss, Schema, explain, open_file, spare_pages
+from zmesh.storage.files import JournalLoss, Schema, explain, is_of_full_disk, open_file, spare_pages
+from zmesh.storage.reserve import JournalReserve
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 Row = tuple[int, bytes, bytes]  # number, head, payload
 # gets the task's result, or the reason why nothing of it was stored
 Done = Callable[[T | None, Exception | None], None]
@@ -44,6 +50,8 @@ COPIED_PAGES: Final = 64  # between two commits, while a copy is made: half a mi
 IDLE_S: Final = 0.03  # the longest delay of a task that may wait for others
 REST_S: Final = 1.0  # time without tasks before free pages are returned to the disk
 RETURNED_PAGES: Final = 256  # of 8 KiB, at once: a task that arrives meanwhile waits for some milliseconds
+FEW_PAGES: Final = 8  # the same on a full disk: the pages that move pass through the log
+SMALL_BYTES: Final = 4096  # a command of this size may be one that deletes, so it may use the disk's headroom
 # These errors fail the whole transaction, whichever statement caused them.
 _OF_THE_DISK: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
 
@@ -73,6 +81,9 @@ class Journal:
         opened = open_file(path, schema)
         self.journal_id, self.set_aside, self.reason = opened.journal_id, opened.set_aside, opened.reason
         self.connection = opened.connection
+        self._reserve = JournalReserve(path, opened.connection)
+        self._refusal: Exception | None = None  # of all further claims of a group that the disk has no room for
+        self._has_claimed = False  # in the present transaction
         self._call = call or _at_once
         self._on_loss = on_loss
         self.queue: SimpleQueue[JournalTask[Any] | None] = SimpleQueue()
@@ -108,6 +119,33 @@ class Journal:
         The sink may be called twice for a row, after the effect of the first call was undone.
         """
         self._put(JournalTask(_nothing, done, sink=sink, rows=rows))
+
+    def remove(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[Item]], int],
+        items: Sequence[Item],
+        done: Done[int] | None = None,
+        *,
+        may_wait: bool = False,
+    ) -> None:
+        """Like ``submit``, for ``work`` that deletes items and returns their number.
+
+        On a full disk it gets a few at a time, each in a transaction, since the log needs room for all changed pages.
+        """
+        self._put(Removal(work, items, done, may_wait=may_wait))
+
+    def claim(self, size: int) -> None:
+        """Call this in a task before it adds so many bytes. It ends the task if no reserve would be left."""
+        self._claim(size, may_use_headroom=size <= SMALL_BYTES)
+
+    def _claim(self, size: int, *, may_use_headroom: bool) -> None:
+        if self._refusal is not None:
+            raise self._refusal.with_traceback(None)
+        self._has_claimed = True
+        if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
+            error = sqlite3.OperationalError("no reserve would be left")
+            error.sqlite_errorcode = sqlite3.SQLITE_FULL
+            raise error
 
     def run(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Execute ``work``, and block until its commit. Raises the error of ``work``, or ``JournalError``."""
@@ -177,15 +215,25 @@ class Journal:
             before = spare_pages(self.connection)
             if before <= 0:
                 return False
-            # Run as a script, because ``execute`` ends this statement after its first page.
-            self.connection.executescript(f"PRAGMA incremental_vacuum({min(before, RETURNED_PAGES)})")
+            self._return_pages(min(before, RETURNED_PAGES))
             left = spare_pages(self.connection)
             if 0 < left < before:
                 return True
-            self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()  # only now the file is shorter
         except sqlite3.Error as error:
             logger.warning("the journal %s keeps its size: %s", self.path, explain(error, self.path))
+        self._reserve.empty_log()  # only now the file is shorter
         return False
+
+    def _return_pages(self, count: int) -> None:
+        # Run as a script, because ``execute`` ends this statement after its first page.
+        try:
+            self.connection.executescript(f"PRAGMA incremental_vacuum({count})")
+        except sqlite3.Error as error:
+            if not is_of_full_disk(error):
+                raise
+            self._reserve.empty_log()
+            with self._reserve.lent():
+                self.connection.executescript(f"PRAGMA incremental_vacuum({min(count, FEW_PAGES)})")
 
     def copy(self, target: sqlite3.Connection) -> Exception | None:
         """Copy the file step by step, and commit tasks between the steps.
@@ -226,7 +274,52 @@ class Journal:
         return group, False
 
     def commit(self, group: list[JournalTask[Any]]) -> None:
-        self._new_losses = []
+        if self._transact(group):
+            self.tell(group)
+            return
+        self._reserve.empty_log()
+        self._commit_in_parts(group)
+        self._refusal = None
+
+    def _commit_in_parts(self, group: list[JournalTask[Any]]) -> None:
+        """Commit what a full disk allows, in order."""
+        first = group[0]
+        if self._transact_with_reserve(group):
+            pass
+        elif len(group) > 1:
+            self._commit_in_parts(group[: len(group) // 2])
+            self._commit_in_parts(group[len(group) // 2 :])
+            return
+        elif isinstance(first, Removal):
+            self._remove_in_parts(first)
+        elif self._has_claimed:
+            self._refusal = first.error
+        self.tell(group)
+
+    def _remove_in_parts(self, removal: Removal[Any]) -> None:
+        """Halve the parts until they fit. What was deleted stays so, even if the rest fails."""
+        removed, start, count = 0, 0, len(removal.items) // 2
+        losses: list[JournalLoss] = []
+        while count and start < len(removal.items):
+            part = Removal(removal.work, removal.items[start : start + count], None)
+            if not self._transact_with_reserve([part]):
+                count //= 2
+            elif part.error is None:
+                removed, start = removed + (part.value or 0), start + count
+                losses += self._new_losses
+            else:
+                removal.error, count = part.error, 0
+        if count:
+            removal.value, removal.error = removed, None
+        self._new_losses = losses
+
+    def _transact_with_reserve(self, group: list[JournalTask[Any]]) -> bool:
+        with self._reserve.lent():
+            return self._transact(group)
+
+    def _transact(self, group: list[JournalTask[Any]]) -> bool:
+        """Give each task its value or its error. Returns False if all have failed because the disk is full."""
+        self._new_losses, self._has_claimed = [], False
         try:
             self.connection.execute("BEGIN IMMEDIATE")
             for _, tasks in groupby(group, key=attrgetter("sink")):
@@ -236,7 +329,8 @@ class Journal:
         except Exception as error:  # noqa: BLE001  # handed to all submitters; the thread continues
             self.commits_failed += 1
             self._give_up(group, error)
-        self.tell(group)
+            return not is_of_full_disk(error)
+        return True
 
     def _give_up(self, group: list[JournalTask[Any]], error: Exception) -> None:
         """Fail all tasks of a group, of which nothing was stored. The next group is tried normally."""
@@ -255,11 +349,17 @@ class Journal:
         sink = tasks[0].sink
         if sink is not None and len(tasks) > 1:
             rows = [row for task in tasks for row in task.rows]
-            if self.attempt(storing(sink, rows))[1] is None:
+            if self.attempt(partial(self._store, sink, rows))[1] is None:
+                for task in tasks:
+                    task.error = None  # that of an earlier try
                 return
         for task in tasks:
-            function = task.function if task.sink is None else storing(task.sink, task.rows)
+            function = task.function if task.sink is None else partial(self._store, task.sink, task.rows)
             task.value, task.error = self.attempt(function)
+
+    def _store(self, sink: Sink, rows: Sequence[Row], connection: sqlite3.Connection) -> None:
+        self._claim(sum([len(head) + len(payload) for _, head, payload in rows]), may_use_headroom=False)
+        sink(connection, rows)
 
     def attempt(self, function: Callable[[sqlite3.Connection], T]) -> tuple[T | None, Exception | None]:
         """Return the result, or the error after undoing the work. Raises errors that end the whole transaction."""
@@ -369,8 +469,21 @@ class JournalTask(Generic[T]):
         self.error: Exception | None = None
 
 
-def storing(sink: Sink, rows: Sequence[Row]) -> Callable[[sqlite3.Connection], None]:
-    return lambda connection: sink(connection, rows)
+class Removal(JournalTask[int], Generic[Item]):
+    """A task that deletes items, and can be done in parts."""
+
+    __slots__ = ("items", "work")
+
+    def __init__(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[Item]], int],
+        items: Sequence[Item],
+        done: Done[int] | None,
+        *,
+        may_wait: bool = False,
+    ) -> None:
+        super().__init__(lambda connection: work(connection, items), done, may_wait=may_wait)
+        self.work, self.items = work, items
 
 
 class DependentWrites:
@@ -407,8 +520,9 @@ class DependentWrites:
             raise JournalError("an earlier write has failed, and this one depends on it: store both again")
         try:
             return work(connection)
-        except Exception:
-            self._is_broken = True  # for later tasks in the same transaction
+        except Exception as error:
+            # For later tasks in the same transaction. An error of the disk ends that, and it may be tried again.
+            self._is_broken = _code(error) not in _OF_THE_DISK
             raise
 
     def _settle(self, error: Exception | None) -> None:

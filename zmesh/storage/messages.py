@@ -44,6 +44,15 @@ class MessageJournal(Protocol):
 
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None: ...
 
+    def remove(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[int]], int],
+        items: Sequence[int],
+        done: Done[int] | None = None,
+        *,
+        may_wait: bool = False,
+    ) -> None: ...
+
     def run(self, work: Callable[[sqlite3.Connection], T]) -> T: ...
 
     def report_loss(self, loss: JournalLoss) -> None: ...
@@ -171,8 +180,7 @@ class OutboxTable(RunTable):
 
     def delete(self, runs: Iterable[StoredRun], done: Done[int] | None = None) -> None:
         """Delete runs with the next transaction. ``done`` gets the number of deleted ones."""
-        doomed = [run.row for run in runs]
-        self.journal.submit(lambda connection: self._table.delete(connection, doomed), done, may_wait=True)
+        self.journal.remove(self._table.delete, [run.row for run in runs], done, may_wait=True)
 
     def load_now(self) -> list[StoredRun]:
         """Load all messages without payloads, each stream in the order of its numbers. Blocks."""
@@ -307,15 +315,15 @@ class InboxTable(RunTable):
         shorter = [(run.row, run.first) for run in begun if run.first <= run.last]
         letters = list(new_dead_letters)
 
-        def write(connection: sqlite3.Connection) -> int:
+        def write(connection: sqlite3.Connection, rows: Sequence[int]) -> int:
             for letter in letters:
                 self._move_to_dead_letters(connection, letter)
             for row, first in shorter:
                 self._shorten(connection, row, first)
             _FORGET_ATTEMPTS.run(connection, forgotten)
-            return self._table.delete(connection, doomed)
+            return self._table.delete(connection, rows)
 
-        self.journal.submit(write, done, may_wait=True)
+        self.journal.remove(write, doomed, done, may_wait=True)
 
     def dead_letters(self, done: Done[list[DeadLetter]]) -> None:
         """Read all dead letters, oldest first, without payloads."""
@@ -333,8 +341,10 @@ class InboxTable(RunTable):
 
     def purge(self, letters: Iterable[int] | None, done: Done[int] | None = None) -> None:
         """Delete these dead letters, or all for None. ``done`` gets the number of deleted ones."""
-        doomed = None if letters is None else list(letters)
-        self.journal.submit(lambda connection: self._letters.purge(connection, doomed), done)
+        if letters is None:  # emptying a table does not rewrite its pages
+            self.journal.submit(lambda connection: self._letters.purge(connection, None), done)
+        else:
+            self.journal.remove(self._letters.purge, list(letters), done)
 
     def load_now(self) -> list[StoredRun]:
         """Load all messages without payloads, each stream in the order of its numbers. Blocks."""

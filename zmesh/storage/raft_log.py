@@ -11,6 +11,7 @@ from __future__ import annotations
 import sqlite3
 import struct
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
@@ -77,6 +78,7 @@ class RaftLog:
             if truncate_from:
                 truncate(connection, truncate_from)
             if rows:
+                self._journal.claim(sum(len(data) for _, _, data in rows))
                 append(connection, rows, _end_of_snapshot)
 
         self._submit(write, done)
@@ -420,6 +422,12 @@ class StoredSnapshot(NamedTuple):
     pieces: int
 
 
+class _Draft:
+    """A snapshot that is being written. The journal's thread chooses its number."""
+
+    number = 0
+
+
 class SnapshotTable:
     """Writes one snapshot at a time, under one of two ``numbers``: the other one may belong to the present snapshot.
 
@@ -431,18 +439,18 @@ class SnapshotTable:
         self._submit = submit
         self._numbers = numbers
         self._pieces = 0
-        self._number = 0  # of the snapshot being written; only the journal's thread uses it
+        self._draft = _Draft()
 
     def begin(self, done: Done[None] | None = None) -> None:
         """Begin a snapshot. An unfinished one is abandoned."""
-        self._pieces = 0
-        self._submit(self._begin, done)
+        self._pieces, self._draft = 0, _Draft()
+        self._submit(partial(self._begin, self._draft), done)
 
     def append(self, data: bytes, done: Done[None] | None = None) -> None:
         """Write the next piece."""
         check(len(data) <= MAX_PIECE_BYTES, "a piece of a snapshot of at most 1 MiB")
         piece, self._pieces = self._pieces, self._pieces + 1
-        self._submit(lambda connection: self._append(connection, piece, data), done)
+        self._submit(partial(self._append, self._draft, piece, data), done)
 
     def finish(self, last_index: int, last_term: int, configuration: bytes, done: Done[None] | None = None) -> None:
         """Make this the present snapshot, unless the present one is later.
@@ -451,7 +459,8 @@ class SnapshotTable:
         it.
         """
         snapshot = StoredSnapshot(last_index, last_term, configuration, self._pieces)
-        self._submit(lambda connection: self._finish(connection, snapshot), done)
+        draft, self._draft = self._draft, _Draft()
+        self._submit(partial(self._finish, draft, snapshot), done)
 
     def piece(self, snapshot: StoredSnapshot, piece: int, done: Done[bytes]) -> None:
         """Read a piece, numbered from 0. ``done`` gets a ``JournalError`` if another snapshot has replaced this one."""
@@ -461,20 +470,21 @@ class SnapshotTable:
         """Read a piece. Blocks."""
         return self._journal.run(lambda connection: self._piece(connection, snapshot, piece))
 
-    def _begin(self, connection: sqlite3.Connection) -> None:
+    def _begin(self, draft: _Draft, connection: sqlite3.Connection) -> None:
         present, _ = read_snapshot(connection)
         free = [number for number in self._numbers if number != present]
         for number in free:
             _delete_pieces(connection, number)
-        self._number = free[0]
+        draft.number = free[0]
 
-    def _append(self, connection: sqlite3.Connection, piece: int, data: bytes) -> None:
-        check(self._number, "a snapshot that was begun")
-        row = self._number << _PIECE_BITS | piece
+    def _append(self, draft: _Draft, piece: int, data: bytes, connection: sqlite3.Connection) -> None:
+        check(draft.number, "a snapshot that was begun")
+        self._journal.claim(len(data))
+        row = draft.number << _PIECE_BITS | piece
         connection.execute("INSERT INTO pieces VALUES (?, ?, ?)", (row, data, _checksum(row, data)))
 
-    def _finish(self, connection: sqlite3.Connection, snapshot: StoredSnapshot) -> None:
-        number, self._number = self._number, 0
+    def _finish(self, draft: _Draft, snapshot: StoredSnapshot, connection: sqlite3.Connection) -> None:
+        number = draft.number
         ((count,),) = connection.execute(_COUNT, _rows_of(number)).fetchall()
         check(number and count == snapshot.pieces, "a snapshot that was begun, with all its pieces")
         old, present = read_snapshot(connection)

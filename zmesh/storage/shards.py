@@ -86,8 +86,10 @@ class Shards:
                     put.append(_seal(place, blob))
 
         def write(connection: sqlite3.Connection) -> None:
+            _DELETE.run(connection, gone)  # first, as it makes room for the rest
+            if added := sum(len(row[0]) + len(row[1]) for row in put if len(row[0]) > 1):
+                self._journal.claim(added)
             _PUT.run(connection, put)
-            _DELETE.run(connection, gone)
 
         self._chain.submit(write, done)
 

@@ -35,7 +35,7 @@ from zmesh.state.strong.disk import Told
 from zmesh.state.weak_store import ID_CHARS, changes_of, restore
 from zmesh.state.weak_store import Told as ShardsTold
 from zmesh.storage.files import JOURNAL_ID_BYTES, JournalLoss
-from zmesh.storage.journal import IDLE_S, Done, JournalTask, Row, Sink, storing
+from zmesh.storage.journal import IDLE_S, Done, JournalTask, Row, Sink
 from zmesh.storage.messages import MESSAGES_FILE
 from zmesh.testing.world import Host
 from zmesh.wire.anti_entropy import encode_context
@@ -503,7 +503,17 @@ class SimulatedJournal:
             self._host.after(IDLE_S if may_wait else 0.0, self._begin)
 
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None:
-        self.submit(storing(sink, rows), done)
+        self.submit(lambda connection: sink(connection, rows), done)
+
+    def remove(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[int]], int],
+        items: Sequence[int],
+        done: Done[int] | None = None,
+        *,
+        may_wait: bool = False,
+    ) -> None:
+        self.submit(lambda connection: work(connection, items), done, may_wait=may_wait)
 
     def run(self, work: Callable[[sqlite3.Connection], T]) -> T:
         task = JournalTask(work, None)
