@@ -169,6 +169,7 @@ class Coordinator:
     def _connect(self, record: NodeRecord, notice: PeerNotice) -> None:
         node_id, incarnation = record.node_id, record.incarnation
         self._links.set_peer(node_id, incarnation, _address(notice, record.data_port, record.tls_port))
+        self._links.renew(node_id)
         self._messenger.groups.connect(record, _address(notice, record.publish_port), is_wide=notice.is_wide)
 
     # -- absent nodes --------------------------------------------------------------------------------------------------
@@ -220,6 +221,8 @@ class Coordinator:
             else:
                 reason = f"node {node_id} is alive, but no connection to it could be made for {waited_s:g} s"
                 self._links.close(node_id, reason)
+                if node_id in self._registry.names() and self._registry.is_alive(node_id):
+                    self._links.renew(node_id)
 
     def _give_up(self, node_id: str, reason: str) -> None:
         self._close_link(node_id, reason)

@@ -189,6 +189,11 @@ class DeliveryStatus:
         while len(outbox.refused) > MAX_REFUSED:
             del outbox.refused[next(iter(outbox.refused))]
 
+    def ask_again(self, outbox: Outbox) -> None:
+        """Repeat the open questions, which the peer has forgotten."""
+        for number in self.waiting.get(outbox, ()):
+            outbox.ask_after(number)
+
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail the receipts that wait, because the session is over."""
         for futures in self.waiting.pop(outbox, {}).values():

@@ -169,6 +169,18 @@ class RecordDispatcher:
         for questions in self.questions:
             questions.fail(outbox.origin.node_id, error)
 
+    def peer_forgot(self, outbox: Outbox, below: int) -> None:
+        """Stop waiting for answers that the peer has lost with its session: those to the records ``below`` a number."""
+        reason = (
+            f"node {outbox.origin.node_id} has given up its session with this node, which it could not reach for long; "
+            "whether it acted on the request is unknown"
+        )
+        self.requests.fail_below(outbox, below, PeerLost(reason))
+        self.delivery_status.ask_again(outbox)
+        self.full_mailboxes.forget(outbox)
+        for questions in self.questions:
+            questions.fail(outbox.origin.node_id, PeerLost(reason), below)
+
 
 class _Answer(Protocol):
     @property
@@ -186,6 +198,7 @@ class Questions(Generic[A]):
         self._runtime = runtime
         self._tickets = count(1)
         self.open: dict[tuple[str, int], asyncio.Future[A]] = {}  # by the node that was asked: no other may answer
+        self._records: dict[int, int] = {}  # by ticket: the number of the record with the question
         dispatcher.register_note(answer, self._told)  # type: ignore[arg-type]  # it is a NodeNote
         dispatcher.questions.append(self)
 
@@ -195,17 +208,17 @@ class Questions(Generic[A]):
         ticket = next(self._tickets)
         key = outbox.origin.node_id, ticket
         future: asyncio.Future[A] = self._runtime.loop.create_future()
-        self.open[key] = future
+        self.open[key], self._records[ticket] = future, outbox.next_record
         try:
             outbox.append_note(question(ticket))
             return await future
         finally:
-            del self.open[key]
+            del self.open[key], self._records[ticket]
 
-    def fail(self, node_id: str, error: NetworkError) -> None:
-        """End the open questions to a node whose session is over."""
-        for (asked, _), future in self.open.items():
-            if asked == node_id and not future.done():
+    def fail(self, node_id: str, error: NetworkError, below: int | None = None) -> None:
+        """End the open questions to a node whose session is over: all, or those in the records ``below`` a number."""
+        for (asked, ticket), future in self.open.items():
+            if asked == node_id and not future.done() and (below is None or self._records[ticket] < below):
                 future.set_exception(PeerLost(str(error)))
 
     def _told(self, outbox: Outbox, answer: A) -> None:

@@ -423,6 +423,7 @@ class Link(Outbox):
     def adopt(self, remote_session: int) -> None:
         """Begin to receive a new session of the peer. The one before, if there was one, is over."""
         self._end_receiving()
+        was_given_up = bool(self.inbound.number) and not self.inbound.is_over
         if self.inbound.number:
             # Request numbers begin again in a new session. A late answer would be matched with the wrong request.
             self._dispatcher.mailboxes.handlers.requester_lost(self)
@@ -430,6 +431,10 @@ class Link(Outbox):
         # The numbers of a process's sessions begin with its incarnation.
         self.remote_incarnation = max(self.remote_incarnation, remote_session)
         self._name_origin()
+        if was_given_up:
+            self.times_forgotten += 1
+            self._dispatcher.peer_forgot(self, self.sending.acked)
+            self._table.report_renewed(self.node_id)
 
     def _end_receiving(self) -> None:
         self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
@@ -761,6 +766,9 @@ class LinkTable:
         self._last_session = runtime.incarnation - 1
         self._ahead_ms: dict[str, int] = {}  # by peer: how far its clock is ahead of this one's, if it is wrong
         self.on_link: list[Callable[[str], None]] = []  # called with a node when a new session with it begins
+        # Called with a node when either side has given up its session, and both go on. Each side has then forgotten
+        # what it kept for the other, and must ask again. It is called before any record of the new session is read.
+        self.on_renewed: list[Callable[[str], None]] = []
         self.on_connected: list[Callable[[str], None]] = []  # when this node connects to it, each time
         self.on_disconnected: list[Callable[[str], None]] = []  # when the connection to it is lost
 
@@ -795,9 +803,22 @@ class LinkTable:
         address = self._addresses.get(node_id)
         link = Link(self, node_id, incarnation, self._last_session, address, inbound)
         self.by_node[node_id] = link
+        if inbound is not None and inbound.number and not inbound.is_over:
+            link.append_note(AskOutcome(0))  # any record shows the peer the new session, and is sent until it arrives
+            self.report_renewed(node_id)
         for callback in self.on_link:
             callback(node_id)
         return link
+
+    def renew(self, node_id: str) -> None:
+        """Tell a peer that is up that this node has given up their session, if it has. The peer may not know."""
+        inbound = self._inbound.get(node_id)
+        if inbound is not None and not inbound.is_over and inbound.number >= self._incarnations.get(node_id, 0):
+            self.link_to_node(node_id)
+
+    def report_renewed(self, node_id: str) -> None:
+        for callback in self.on_renewed:
+            callback(node_id)
 
     def set_peer(self, node_id: str, incarnation: int, address: PeerAddress | None) -> None:
         """Note a peer's incarnation, and its address if that is known."""
@@ -968,6 +989,7 @@ class LinkTable:
         self._last_session = max(self._last_session, self.runtime.incarnation - 1)
         for node_id in list(self.by_node):
             self.close(node_id, reason)
+            self.renew(node_id)
 
     def leave(self) -> None:
         """End all sessions, and open no more connections."""

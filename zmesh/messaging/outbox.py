@@ -270,6 +270,7 @@ class Outbox(SendQueue):
         "requests",
         "runs",
         "thread",
+        "times_forgotten",
     )
 
     def __init__(self, loop: asyncio.AbstractEventLoop, room: int, origin: Origin, receipt_prefix: str) -> None:
@@ -290,6 +291,7 @@ class Outbox(SendQueue):
         self.requests: OpenRequests = {}
         self.loads: dict[int, int] = {}  # how busy agents of the other side were when they last answered
         self.earliest_deadline = inf  # no request in ``requests`` ends before it
+        self.times_forgotten = 0  # how often the other side has given up its session, and with it the answers it owed
 
     def append(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
         """Add a record of at most ``INLINE_BYTES``, and return its number. The caller has checked that there is budget.
@@ -534,6 +536,11 @@ class FullMailboxes:
         waiter = WaitingSender(priority, to_agent)
         _hold(paced, waiter)
         await waiter.wait()
+
+    def forget(self, outbox: Outbox) -> None:
+        """Let all senders go on: the peer has forgotten that it holds them back, and says so again if it must."""
+        for agent in list(outbox.full_mailboxes):
+            _wake_all(outbox.full_mailboxes.pop(agent).free())
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail all waiting senders, because the session is over."""

@@ -133,6 +133,13 @@ class Requests:
             if not future.done():
                 future.set_exception(type(error)(*error.args))
 
+    def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
+        """Fail the requests below this number, which the peer has received and forgotten."""
+        for number in [number for number in outbox.requests if number < below]:
+            future = outbox.requests.pop(number)[0]
+            if not future.done():
+                future.set_exception(type(error)(*error.args))
+
     def expire(self, now: float) -> None:
         """End the requests whose deadline has passed. Call this often."""
         for outbox in [outbox for outbox in self._outboxes if outbox.earliest_deadline <= now]:

@@ -51,7 +51,7 @@ class Channel:
 
     def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, link_to: Callable[[str], Link]) -> None:
         """``link_to`` returns the link to a node, and makes it on first use."""
-        # called with a node's name if the last messages to that node may be lost
+        # called with a node's name if the last messages to that node, or from it, may be lost
         self.on_lost: list[Callable[[str], None]] = []
         self._is_leaving = False
         self._runtime = runtime
@@ -87,7 +87,8 @@ class Channel:
                 queue.last_of[stream] = queue.accepted
 
     def _queue_to(self, node_id: str) -> _StateQueue:
-        queue, link = self._queues.get(node_id), self._link_to(node_id)
+        link = self._link_to(node_id)  # first, since a new link can end the queue
+        queue = self._queues.get(node_id)
         if queue is None or queue.link is not link:
             if queue is not None:
                 self._lose(node_id)
@@ -135,8 +136,15 @@ class Channel:
 
     def _tick(self, now: float) -> None:
         for node_id, queue in list(self._queues.items()):
-            if queue.link.closed is not None:
+            if queue.link.closed is not None and self._queues.get(node_id) is queue:
                 self._lose(node_id)
+
+    def session_renewed(self, node_id: str) -> None:
+        """Report that this node or the other has given up their session, and has forgotten what it was asked for."""
+        queue = self._queues.get(node_id)
+        if queue is not None and queue.link.closed is not None:
+            del self._queues[node_id]
+        self._report_lost(node_id)
 
     def _lose(self, node_id: str) -> None:
         del self._queues[node_id]

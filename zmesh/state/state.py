@@ -450,6 +450,7 @@ class StateHost:
         }
         self.state = State(self.weak, store, versioned, levels, runtime.sealer, peers)
         plane.links.on_disconnected.append(self.strong.disconnected)
+        plane.links.on_renewed.append(self.channel.session_renewed)
         plane.links.on_link += self.strong.session_began, self._greet
 
     def _make_strong(

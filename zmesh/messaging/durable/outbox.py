@@ -857,7 +857,14 @@ class _PostQueue:
     def __init__(self) -> None:
         self.waiting: deque[SendPost] = deque()
         self.link: Outbox | None = None  # the one that the last Post was sent over
+        self.times_forgotten = 0  # of that link, at that time
         self.is_busy = False
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether either side has given up the session of the last Post, so that no answer may come."""
+        link = self.link
+        return link is not None and (link.closed is not None or link.times_forgotten != self.times_forgotten)
 
 
 class PostQueues:
@@ -890,7 +897,7 @@ class PostQueues:
     def review(self) -> None:
         """Find the connections that are over."""
         for node_id, queue in list(self._queues.items()):
-            if queue.link is not None and queue.link.closed is not None:
+            if queue.is_lost:
                 self._lost(node_id, queue)
 
     def _lost(self, node_id: str, queue: _PostQueue) -> None:
@@ -916,10 +923,10 @@ class PostQueues:
             self._deliver_here(post)
             return
         link = self._link_to(node_id)
-        if queue.link is not None and queue.link is not link:
+        if queue.is_lost or (queue.link is not None and queue.link is not link):
             self._lost(node_id, queue)  # all that left over the old link is sent again, this Post too
             return
-        queue.link = link
+        queue.link, queue.times_forgotten = link, link.times_forgotten
         payload = encode_post(post)
         route = Route(link, Kind.POST, 0, 0, 0, 0, 0)
         try:

@@ -235,6 +235,12 @@ class BroadcastTrees:
     def neighbours(self) -> tuple[str, ...]:
         return tuple(self._neighbours)
 
+    def greet_again(self, node_id: str) -> None:
+        """Exchange positions with a neighbour that has given up its session, and has forgotten this node."""
+        neighbour = self._neighbours.get(node_id)
+        if neighbour is not None and not neighbour.is_over:
+            self._add(self._runtime.clock(), node_id, is_greeting=True)
+
     def _add(self, now: float, node_id: str, *, is_greeting: bool) -> None:
         self._drop_link(node_id)
         self._neighbours[node_id] = NeighbourLink(self._runtime, self._links.link_to_node(node_id))

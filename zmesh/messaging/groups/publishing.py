@@ -192,6 +192,7 @@ class Groups:
         runtime.call_each_tick(self._tick)
         plane.message_reports.topics.append(self._report_of)
         links.on_connected.append(self.subscriptions.reconnected)
+        links.on_renewed += self.subscriptions.renew, self.trees.greet_again
 
     def start(self) -> None:
         self.publisher.start()
@@ -476,7 +477,7 @@ class Groups:
         self._peers[node_id] = record, address
         self._connect(record, address, is_in_groups=self._members.is_in_groups)
         if before is not None and is_new:
-            self.publisher.forget_peer(node_id)  # the subscriptions of an earlier incarnation
+            self.publisher.forget_incarnation(node_id)
         if is_new or node_id in self._away:
             self.publisher.expect_subscription(node_id)
         self._away.pop(node_id, None)
@@ -1093,6 +1094,17 @@ class Publisher:
         for topic in self._topics.values():
             topic.machine.remove(node_id)
             topic.update_room()
+
+    def forget_incarnation(self, node_id: str) -> None:
+        """Forget the subscriptions of a node's earlier incarnation.
+
+        A node that has only renumbered itself still has its patterns, and answers a note about each with its position.
+        """
+        patterns = self._patterns.of(node_id)
+        self.forget_peer(node_id)
+        for pattern in patterns:
+            note = TopicNote(TopicNoteKind.TAIL, topic_of(pattern), self._runtime.incarnation, NOTHING_PUBLISHED)
+            self._links.link_to_node(node_id).add_note(note)
 
     # -- patterns (docs/spec/05-broadcast.md, section 8) ---------------------------------------------------------------
 

@@ -190,6 +190,12 @@ class Subscriptions:
             if feed.topic[0] == PATTERN and feed.is_confirmed:
                 self._tell(feed, TopicNoteKind.POSITION, feed.subscriber.expected or 0)
 
+    def renew(self, node_id: str) -> None:
+        """Subscribe to everything again at a peer that may have forgotten this node."""
+        peer = self.peers.get(node_id)
+        if peer is not None:
+            peer.ask_again()
+
     # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
 
     def stop_broadcasts(self) -> list[tuple[str, int, int]]:
@@ -530,6 +536,10 @@ class PeerSubscription:
                 self._subscription.subscribe(topic)
                 unanswered.wait_s = ASK_AGAIN.longer(unanswered.wait_s)
                 unanswered.again_at = now + unanswered.wait_s
+
+    def ask_again(self) -> None:
+        """Repeat all subscriptions from the next tick on, until the peer confirms them. That also shows every gap."""
+        self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
 
     def _ask_for_broadcasts(self) -> None:
         """Subscribe to the broadcast, if the groups are confirmed or ``GROUPS_FIRST_S`` is over."""

@@ -745,6 +745,7 @@ def _majority_lost(missing: Sequence[str], is_sent: bool) -> MinorityPartition:
 
 BACKLOG: Final = 65_536  # the most changes that a reader may be behind
 WATCH_RETRY_S: Final = 0.2
+CONFIRMATION: Final = Backoff(3.0, 60.0)  # for a member's first answer to a watch, which may hold many changes
 
 
 class WatchClient:
@@ -804,6 +805,7 @@ class WatchClient:
         watch.node_id = members[self._turn % len(members)]
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
+        watch.confirm_by = self._loop.time() + watch.patience_s
         self._send(watch.node_id, WatchKeys(number, key, is_prefix, watch.since))
 
     def receive(self, node_id: str, message: StrongMessage) -> None:
@@ -812,7 +814,10 @@ class WatchClient:
             return
         watch = self._watches.get(message.watch)
         if watch is None or watch.node_id != node_id:
+            if isinstance(message, KeyEvents):  # the watch has moved, and that member was not told
+                self._send(node_id, CancelWatch(message.watch))
             return
+        watch.confirm_by, watch.patience_s = NEVER, CONFIRMATION.first_s
         if isinstance(message, WatchBroken):
             self._broken(message, watch)
             return
@@ -846,12 +851,15 @@ class WatchClient:
                 self._begin(number, node_id)
 
     def review(self) -> None:
-        """Move watches away from members that are no longer listed. Call this about every 250 ms."""
+        """Move watches away from members that are not listed, or have not answered. Call this about every 250 ms."""
         if self._watches:
             members = self._members()
             for number, watch in list(self._watches.items()):
                 if watch.node_id and watch.node_id not in members:
                     self._begin(number)
+                elif watch.node_id and self._loop.time() > watch.confirm_by:
+                    watch.patience_s = CONFIRMATION.longer(watch.patience_s)
+                    self._begin(number, watch.node_id)
 
     def close(self, error: NetworkError) -> None:
         """End all watches with ``error``."""
@@ -867,3 +875,4 @@ class _Watch:
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.waiting = 0
+        self.confirm_by, self.patience_s = NEVER, CONFIRMATION.first_s
