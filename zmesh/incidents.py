@@ -103,6 +103,9 @@ class IncidentKind(enum.StrEnum):
     STRONG_FOUNDER_ABSENT = "strong_founder_absent"  # no node that holds the strong store can be reached
     STRONG_STORE_DIFFERS = "strong_store_differs"  # a peer uses another strong store than this node
 
+    # The disk
+    DISK_FULL = "disk_full"  # the disk of the home directory has no room for new data
+
     # Damaged files: the causes of ``JournalLoss``
     CORRUPT_MESSAGE = "corrupt_message"  # a stored message fails its checksum, and is moved to the table ``damaged``
     CORRUPT_ATTEMPTS = "corrupt_attempts"  # a count of attempts fails its checksum, and starts again at 0

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, Unpack
 
 import msgspec
@@ -33,6 +33,7 @@ from zmesh.monitoring.audit_search import AuditSearch
 from zmesh.monitoring.auditor import Auditor
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
 from zmesh.process.loop import LoopThread
+from zmesh.process.tasks import Tasks
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security import Identity, PolicyStatus, Verifier
 from zmesh.security.access import AccessControl, certified_roles
@@ -69,6 +70,7 @@ class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
     is_there: bool  # it is running, and this node receives its heartbeats
 
 
+DISK_CHECK_S: Final = 5.0
 DRAIN_TIMEOUT_S: Final = 5.0
 SETTLING_HEARTBEATS: Final = 2  # the first heartbeat after a change may be lost with its connection
 MAX_INVITATION_ADDRESSES: Final = 16
@@ -157,7 +159,7 @@ class Node:
         self.pairing = self._make_pairing()
         self._search: Search | None = None
         self._peer_cache: PeerCache | None = None
-        self._renewing: asyncio.Task[None] | None = None
+        self._tasks = Tasks(self._incidents)  # they end as soon as the node begins to leave
 
     @property
     def _identity(self) -> Identity:
@@ -405,13 +407,29 @@ class Node:
         self._peer_cache = self._make_peer_cache(has_bootstrap=bool(self._given()))
         self._peer_cache.start()
         self.credentials.announce(self.info().addresses)
-        renewing = self.credentials.keep_renewed(
+        renew = partial(
+            self.credentials.keep_renewed,
             client=self.config.client,
             renewed=self._certificate_renewed,
             incidents=self._incidents,
             holders=self._authority_holders,
         )
-        self._renewing = asyncio.create_task(renewing, name="zmesh renewal")
+        self._tasks.keep("renewal of the certificate", renew)
+        if not self.config.client:
+            self._tasks.keep("check of the disk", self._watch_disk)
+
+    async def _watch_disk(self) -> None:
+        home = str(self.config.home)
+        reason = (
+            f"the disk of {home} is full, so new durable messages and values cannot be stored: free space there. "
+            "'zmesh dead-letters list --waiting' shows the messages that wait on it"
+        )
+        while True:
+            if await self.credentials.is_disk_full():
+                self._incidents.begin(IncidentKind.DISK_FULL, source=home, reason=reason)
+            else:
+                self._incidents.end(IncidentKind.DISK_FULL, source=home)
+            await asyncio.sleep(DISK_CHECK_S)
 
     def _given(self) -> tuple[str, ...]:
         """The addresses of other nodes that the user or a join string has given."""
@@ -522,9 +540,7 @@ class Node:
         ``leaving`` is the task that waits for this. It may be the task of a handler.
         """
         self.is_leaving = True
-        if self._renewing is not None:
-            self._renewing.cancel()
-            await asyncio.gather(self._renewing, return_exceptions=True)
+        await self._tasks.close()
         drain_s = self.plane.runtime.patient(DRAIN_TIMEOUT_S)
         await self.coordination.leave(drain_s)
         await self.shared.step_down()

@@ -134,6 +134,9 @@ class NodeCredentials(Protocol):
         ``renewed`` is called after a change of ``identity`` or ``authority_part``.
         """
 
+    async def is_disk_full(self) -> bool:
+        """Whether the disk of the node's files has no room for new data."""
+
     def release(self) -> None:
         """Release the node's name. A second call does nothing."""
 

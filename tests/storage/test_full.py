@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
+import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from tests.security.makers import NOW, founded
 from tests.storage.makers import Told, in_a_child, numbers_of, opened, outgoing, settle
 from zmesh.errors import JournalError
-from zmesh.storage.journal import Journal
+from zmesh.storage.journal import Journal, wait_for
 from zmesh.storage.messages import MESSAGES_FILE, OutboxTable
+from zmesh.storage.shards import SHARDS_FILE, Shards
 
 LIMITED = """
 import resource, sys
@@ -121,3 +126,107 @@ def test_a_group_fails_whole_and_the_next_is_tried(small_disk: Path) -> None:
         assert 2 not in numbers_of(journal)
         assert 3 in numbers_of(journal)
         assert len(numbers_of(journal)) == len(told.values)
+
+
+@pytest.fixture
+def disk(small_disk: Path) -> Path:
+    subprocess.run(["mount", "-o", "remount,size=12m", str(small_disk)], check=True)
+    return small_disk
+
+
+def hog(disk: Path) -> None:
+    """Take every free block, as another program does."""
+    with (disk / "ballast").open("ab", buffering=0) as file, suppress(OSError):
+        while file.write(bytes(1 << 20)):
+            pass
+
+
+def fill(journal: Journal, size: int) -> int:
+    """Store messages until the journal refuses them. Returns how many it has."""
+    outbox, told = OutboxTable(journal), Told()
+    while not told.errors:
+        first = len(told.values) + 1
+        for number in range(first, first + 20):
+            outbox.append([outgoing(number, size=size)], told)
+        settle(journal)
+    assert "the disk is full" in str(told.errors[0])
+    return len(told.values)
+
+
+@pytest.mark.parametrize("size", [2000, 100_000])
+def test_a_journal_leaves_room_for_the_other_files(disk, size):
+    with opened(disk / "j") as journal:
+        stored = fill(journal, size)
+        assert numbers_of(journal) == list(range(1, stored + 1))
+    assert stored * size > 5 << 20
+    assert shutil.disk_usage(disk).free > 500_000
+
+
+@pytest.mark.parametrize("size", [2000, 100_000])
+def test_all_can_be_deleted_at_once_on_a_disk_without_a_free_block(disk, size):
+    with opened(disk / "j") as journal:
+        stored = fill(journal, size)
+    hog(disk)
+    with opened(disk / "j") as journal:
+        outbox = OutboxTable(journal)
+        runs = outbox.load_now()
+        assert wait_for(lambda done: outbox.delete(runs, done)) == stored
+        assert numbers_of(journal) == []
+
+
+def test_a_journal_opens_with_a_long_log_on_a_disk_without_a_free_block(disk):
+    with opened(disk / "j") as journal:
+        outbox = OutboxTable(journal)
+        for number in range(1, 11):
+            wait_for(lambda done, number=number: outbox.append([outgoing(number, size=100_000)], done))
+        for name in ("j", "j-wal", "j-reserve"):  # as a killed process leaves them
+            shutil.copy(disk / name, disk / name.replace("j", "killed"))
+    hog(disk)
+    with opened(disk / "killed") as journal:
+        assert numbers_of(journal) == list(range(1, 11))
+
+
+def test_refused_messages_do_not_take_the_deletions_of_their_group_with_them(disk):
+    with opened(disk / "j") as journal:
+        stored = fill(journal, 100_000)
+        outbox, refused, deleted, go_on = OutboxTable(journal), Told(), Told(), threading.Event()
+        runs = outbox.load_now()
+        hog(disk)
+        journal.submit(lambda connection: go_on.wait())
+        for number, run in enumerate(runs[:5], 1000):
+            outbox.append([outgoing(number, size=1_000_000)], refused)
+            outbox.delete([run], deleted)
+        go_on.set()
+        settle(journal)
+        assert (len(refused.errors), deleted.values) == (5, [1] * 5)
+        assert numbers_of(journal) == list(range(6, stored + 1))
+
+
+def test_shared_values_that_have_filled_the_disk_can_be_removed(disk):
+    with opened(disk / "j", SHARDS_FILE) as journal:
+        shards, keys = Shards(journal), []
+
+        def store(items):
+            wait_for(lambda done: shards.store([(0, b"context", items)], done))
+
+        with suppress(JournalError):
+            while True:
+                store({(key := f"key {len(keys)}"): bytes(100_000)})
+                keys.append(key)
+        hog(disk)
+        store(dict.fromkeys(keys[:10]))
+        assert len(shards.load_now(0).items) == len(keys) - 10
+
+
+def test_a_node_starts_again_and_again_on_a_disk_without_a_free_block(disk):
+    keystore = founded(disk / "home")
+    keystore.claim(None, client=False, now_ms=NOW).release()
+    for name in (None, None, "worker"):
+        hog(disk)
+        claimed = keystore.claim(name, client=False, now_ms=NOW)
+        claimed.announce(["tcp://127.0.0.1:17650"])
+        assert [each.node_id for each in keystore.running()] == [claimed.identity.node_id]
+        claimed.release()
+    assert keystore.is_disk_full()
+    (disk / "ballast").unlink()
+    assert not keystore.is_disk_full()

@@ -505,6 +505,9 @@ class KeystoreCredentials(Struct, frozen=True):
         )
         await renewal.run()
 
+    async def is_disk_full(self) -> bool:
+        return await asyncio.to_thread(self.keystore.is_disk_full)
+
     def release(self) -> None:
         self.claim.release()
 

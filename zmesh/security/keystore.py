@@ -98,7 +98,7 @@ from zmesh.security.keys import (
 )
 from zmesh.security.rulings import Rulings
 from zmesh.security.tls_certificates import is_local
-from zmesh.storage.reserve import keep_shared_reserve
+from zmesh.storage.reserve import HEADROOM_BYTES, keep_shared_reserve, spare_bytes
 
 logger = logging.getLogger("zmesh")
 
@@ -289,6 +289,14 @@ class Keystore:
                 raise
             keep_shared_reserve(self._directory)
             return claimed
+
+    def is_disk_full(self) -> bool:
+        """Whether the disk has no room for new data. If it has, the reserve for starting is filled again."""
+        with suppress(OSError):  # the directory is gone, which those who write to it report
+            if spare_bytes(self._directory) < HEADROOM_BYTES:
+                return True
+            keep_shared_reserve(self._directory)
+        return False
 
     def renew(self, identity: Identity, *, client: bool, now_ms: int) -> Identity:
         """The identity of a running node, with a certificate that is valid for longer, if there is one.

@@ -223,7 +223,7 @@ class WeakStore:
             return await asyncio.to_thread(lambda: storage.open(self._own, call, self._found_damaged))
         except JournalError as error:
             reason = f"shared state is kept in memory alone: {error}"
-            self._incidents.report(IncidentKind.STATE_NOT_STORED, source=str(storage), reason=reason)
+            self._incidents.begin(IncidentKind.STATE_NOT_STORED, source=str(storage), reason=reason)
             return self._disk
 
     def _found_damaged(self, loss: JournalLoss) -> None:
@@ -600,7 +600,7 @@ class WeakStore:
             return
         if error is not None:
             reason = f"shared state cannot be stored, and is not sent to other nodes: {error}"
-            self._incidents.report(IncidentKind.STATE_NOT_STORED, source="", reason=reason)
+            self._incidents.begin(IncidentKind.STATE_NOT_STORED, source="", reason=reason)
             self._dropped = dropped | self._dropped
             self._waiting_for_commit += waiting
             for number in commits:
@@ -610,6 +610,7 @@ class WeakStore:
             else:
                 self._give_up(self._closed)
             return
+        self._incidents.end(IncidentKind.STATE_NOT_STORED, source="")
         for number in commits:
             self._do(self._machine.committed(self._clock(), number))
         _release(waiting)

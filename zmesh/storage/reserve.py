@@ -38,6 +38,13 @@ class Reserve:
     def __init__(self, path: Path) -> None:
         self._path = path
 
+    @property
+    def held(self) -> int:
+        try:
+            return self._path.stat().st_size
+        except OSError:
+            return 0
+
     def hold(self, size: int) -> bool:
         """Hold at least so many bytes. Returns False if the disk does not have them."""
         return self._hold(size + -size % STEP_BYTES)
@@ -48,7 +55,7 @@ class Reserve:
         except OSError:
             return False
         try:
-            held = os.fstat(descriptor).st_size
+            held = self.held
             try:
                 if held < size:
                     _allocate(descriptor, held, size)
@@ -124,11 +131,12 @@ class JournalReserve:
         pages, free, length = self._sizes()
         ahead = min(max(pages // 4, STEP_BYTES), MOST_AHEAD_BYTES)
         for allowance in (ahead, 0):
-            owed = pages - length + max(0, size + allowance - free)
-            must_grow = size + allowance > free and not may_use_headroom
-            if must_grow and spare_bytes(self._path.parent) < 2 * (size + allowance):  # for the log, and for the file
+            logged = size + allowance
+            wanted = _for_deleting(pages) + max(0, pages - length + max(0, logged - free))
+            taken = logged + max(0, wanted - self._reserve.held)
+            if logged > free and not may_use_headroom and spare_bytes(self._path.parent) < taken:
                 continue
-            if self._reserve.hold(_for_deleting(pages) + max(0, owed)):
+            if self._reserve.hold(wanted):
                 self._allowance = allowance
                 return True
         return False

@@ -264,10 +264,12 @@ class DurableInbox:
             if fresh:
                 self.obstacle = "" if error is None else str(error)
             if error is None:
+                if fresh:
+                    self._incidents.end(IncidentKind.JOURNAL_FAILED, source="new messages")
                 self._stored(judged, fresh)
                 return
             reason = f"durable messages cannot be stored, and are sent again: {error}"
-            self._incidents.report(IncidentKind.JOURNAL_FAILED, source="", reason=reason)
+            self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
             now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
             self.machine.undo(now, [run_of(stored, now, wall_ms) for stored in fresh])
             self.held_bytes -= size
@@ -710,10 +712,12 @@ class InboxUpdates:
         attempts = {stored.row_of(number): attempt for number in range(run.first, run.last + 1)}
         while True:
             try:
-                return await called_back(lambda done: self.table.note_attempts(attempts, done))
+                await called_back(lambda done: self.table.note_attempts(attempts, done))
             except JournalError as error:
                 reason = f"a durable message cannot be handed out: {error}"
-                self._incidents.report(IncidentKind.JOURNAL_FAILED, source="", reason=reason)
+                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="attempts", reason=reason)
+            else:
+                return self._incidents.end(IncidentKind.JOURNAL_FAILED, source="attempts")
             await asyncio.sleep(RETRY_S)
 
     def _write_soon(self) -> None:
@@ -757,9 +761,10 @@ class InboxUpdates:
         """Finish a transaction. A failed one is repeated: else the next process would hand out the messages again."""
         if error is not None and not self._is_leaving():
             reason = f"messages that are handled cannot be deleted yet: {error}"
-            self._incidents.report(IncidentKind.JOURNAL_FAILED, source="", reason=reason)
+            self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="handled messages", reason=reason)
             self._loop.call_later(RETRY_S, self._delete_again, ended)
         elif ended is self._writing:
+            self._incidents.end(IncidentKind.JOURNAL_FAILED, source="handled messages")
             self.uncommitted -= ended.count
             self._on_dead_letters(ended.new_dead_letters)
             self._writing = None
