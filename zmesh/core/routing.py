@@ -1,7 +1,8 @@
 """Choosing among the agents with a capability, and retrying when one fails (docs/design/05-routing.md).
 
-``Chooser`` implements the strategies, ``Breaker`` skips agents that fail, and ``RequestPlan`` asks a second agent where
-that is allowed. Nothing here sends or waits. Randomness and time are arguments.
+``Chooser`` implements the strategies, ``Breaker`` skips agents that fail, ``AckTimer`` says when a node is late, and
+``RequestPlan`` asks a second agent where that is allowed. Nothing here sends or waits. Randomness and time are
+arguments.
 """
 
 from __future__ import annotations
@@ -275,8 +276,47 @@ class Chooser(Generic[T]):
         return self._round_robin(self._near, key)
 
 
+LEAST_LATE_S: Final = 0.2  # longer than a busy event loop takes; three nodes can still be asked within a second
+LATE_ROUND_TRIPS: Final = 3
+NEW_SHARE: Final = 1 / 8  # of a measurement in the smoothed round trip, as in TCP (RFC 6298)
+
+
+class AckTimer:
+    """How long a peer has left records unacknowledged, and how long is usual for its link.
+
+    The wait begins anew with each acknowledgement, so a line that is merely full is not late.
+    """
+
+    __slots__ = ("_acked", "_least_s", "_oldest_at", "_round_trip_s", "idle_s", "late_after_s", "waited_s")
+
+    def __init__(self, least_s: float = LEAST_LATE_S) -> None:
+        self.late_after_s = self._least_s = least_s
+        self.waited_s = 0.0  # for an acknowledgement
+        self.idle_s = 0.0  # with nothing to acknowledge
+        self._round_trip_s = 0.0
+        self._acked = 1
+        self._oldest_at: float | None = None
+
+    def look(self, now: float, step_s: float, acked: int, oldest_at: float | None) -> None:
+        """Let ``step_s`` pass. ``oldest_at`` is when the oldest unacknowledged frame was sent, if there is one."""
+        if acked != self._acked:
+            self._acked, self.waited_s, self.idle_s = acked, 0.0, 0.0
+            self._measured(0.0 if self._oldest_at is None else now - self._oldest_at)
+        elif oldest_at is None:
+            self.idle_s += step_s
+        else:
+            self.waited_s, self.idle_s = self.waited_s + step_s, 0.0
+        self._oldest_at = oldest_at
+
+    def _measured(self, round_trip_s: float) -> None:
+        round_trip_s = min(round_trip_s, 2 * self.late_after_s)  # an outage says nothing about the line
+        self._round_trip_s += NEW_SHARE * (round_trip_s - self._round_trip_s)
+        self.late_after_s = max(self._least_s, LATE_ROUND_TRIPS * self._round_trip_s)
+
+
 MAX_ATTEMPTS: Final = 16  # agents asked for one request, including the first
 MAX_AT_ONCE: Final = 2  # the first, and one hedge: more would double the load just when it is high
+MAX_WHILE_LATE: Final = 4  # at once: a request whose handler blocks its loop makes each node late that it reaches
 
 
 class AttemptOutcome(enum.Enum):
@@ -313,7 +353,7 @@ PlanEffect = AskAgent | CancelAttempt | FinishRequest
 
 
 class RequestPlan:
-    """Decides which agents a request goes to: another one if the first is lost, or a second one if the first is slow.
+    """Decides which agents a request goes to: another one if the first is lost or late, or a hedge if it is slow.
 
     Only an ``idempotent`` request goes to a second agent. The first answer ends it. An error raised by a handler is an
     answer too, unless another agent is still working on the request. Attempts are numbered from 0.
@@ -342,6 +382,13 @@ class RequestPlan:
         self._hedge_at = None
         return self._ask(now) if self._may_ask() and len(self._open) < MAX_AT_ONCE else ()
 
+    def all_late(self, now: float) -> Sequence[PlanEffect]:
+        """Ask one more agent, because the nodes of all open attempts are late. Those attempts go on."""
+        if not self._idempotent or len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
+            return ()
+        self._is_exhausted = False
+        return self._ask(now)
+
     def ended(self, now: float, attempt: int, outcome: AttemptOutcome) -> Sequence[PlanEffect]:
         check(attempt in self._open, "an attempt has ended twice, or was never begun")
         del self._open[attempt]
@@ -358,6 +405,7 @@ class RequestPlan:
     def nobody_left(self, attempt: int) -> Sequence[PlanEffect]:
         """Note that there is no agent left to ask for this attempt."""
         del self._open[attempt]
+        self._asked -= 1  # ``all_late`` may try again, for an agent that has come meanwhile
         self._is_exhausted = True
         self._hedge_at = None
         return () if self._open else self._finish()

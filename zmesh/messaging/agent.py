@@ -61,7 +61,7 @@ from zmesh.messaging.routing import (
     has_room,
 )
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.streams import Append, RequestOpener, RequestOptions, RouteTo, Stream, check_options
+from zmesh.messaging.streams import Append, Detour, RequestOpener, RequestOptions, RouteTo, Stream, check_options
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
 from zmesh.process.forks import senders
 from zmesh.process.loop import LoopThread
@@ -245,13 +245,14 @@ class Agent:
         The handler is an async generator. It pauses when it is ``ahead`` items, or 1 MiB, ahead of the reader, and is
         cancelled when the reader stops. If it raises, the reader first gets the items that it has yielded.
 
-        ``timeout_s`` limits the whole stream; None sets no limit. ``idle_timeout_s`` limits the time without an item or
-        another sign of work; it is ``NetworkConfig.request_timeout_s`` unless given. When either runs out, the stream
-        ends with ``RequestTimeout``.
+        ``timeout_s`` limits the whole stream, also the reading of items that wait; None sets no limit.
+        ``idle_timeout_s`` limits the time without an item or another sign of work; it is
+        ``NetworkConfig.request_timeout_s`` unless given. When either runs out, the stream ends with ``RequestTimeout``.
 
         If the handler's node is lost, the stream ends with ``PeerLost``. With ``resume`` it continues instead, if the
         handler is a ``zmesh.resumable`` one: from another agent with the capability, or from the same agent once it is
-        back. With ``idempotent`` another agent is asked, as long as no item has arrived.
+        back. With ``idempotent`` another agent is asked, as long as no item has arrived. With either, another agent is
+        asked as soon as the node is late with its acknowledgements.
         """
         return self._messenger.requesting.stream(
             self,
@@ -605,13 +606,13 @@ class Requester:
         self, agent: Agent, to: int, data: bytes, timeout_s: float, priority: MessagePriority
     ) -> AgentMessage:
         started, terms = self._runtime.loop.time(), ttl_of(timeout_s)
-        await self._until_known(agent, to, timeout_s)
+        waited_s = await self._until_known(agent, to, timeout_s)
         route = self._route_to(agent.agent_id, to, Kind.REQUEST, MessageType.QUERY, priority, terms[0])
         _, route.least_s, route.most_s = terms
         self._check_alive(route.outbox.origin.node_id)
         if priority is MessagePriority.NORMAL and len(data) <= INLINE_BYTES:  # a large one uses up its ttl
             agent._remember_route(to, route)
-        number = await self._requests.begin(route, self._append(route, data, None), timeout_s)
+        number = await self._requests.begin(route, self._append(route, data, None), timeout_s - waited_s)
         if self._runtime.tracing.is_on:
             self._runtime.tracing.request_sent(f"{route.outbox.receipt_prefix}{number:x}")
         spent_s = self._runtime.loop.time() - started
@@ -647,18 +648,20 @@ class Requester:
         sink = StreamSink(ahead, STREAM_WINDOW_BYTES)
         followed = FollowedRequest(self._opener.until(timeout_s), idle_s, on_progress, sink, timeout_s)
 
-        choose = self._chooser(agent, to, min(followed.until - self._runtime.clock(), idle_s))
-        may_move = idempotent and isinstance(to, Capability)
-        return Stream(
-            self._opener, agent.agent_id, to, choose, data, priority, followed, resume=resume, may_move=may_move
-        )
+        choose = self._chooser(agent, to, followed)
+        may_move, detour = idempotent and isinstance(to, Capability), None
+        if (resume or idempotent) and isinstance(to, Capability):
+            detour = Detour(self._router.late, partial(self._router.choose_punctual, to, agent.agent_id))
+        terms = agent.agent_id, to, choose, data, priority, followed
+        return Stream(self._opener, *terms, resume=resume, may_move=may_move, detour=detour)
 
-    def _chooser(self, agent: Agent, to: int | Capability, timeout_s: float) -> Callable[[], Awaitable[int]]:
+    def _chooser(self, agent: Agent, to: int | Capability, followed: FollowedRequest) -> Callable[[], Awaitable[int]]:
         """Return a function that chooses the agent to ask: another one with each call, until all have been asked."""
         tried: list[Destination] = []
 
         async def choose() -> int:
-            await self._until_known(agent, to, timeout_s)
+            left_s = min(followed.until - self._runtime.clock(), followed.idle_s)
+            await self._until_known(agent, to, max(left_s, LEAST_TIMEOUT_S))
             if not isinstance(to, Capability):
                 return to
             try:
@@ -833,6 +836,11 @@ class Messenger:
         self.check_open(agent)
         return self._runtime.clock() - began
 
+    async def _ttl_once_known(self, agent: Agent, to: int | Capability, ttl_ms: int) -> int:
+        """``_until_known`` for a message. Returns what is left of its ttl."""
+        waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
+        return max(1, ttl_ms - int(waited_s * 1000)) if ttl_ms else 0
+
     def _choosable(self) -> list[int]:
         return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
 
@@ -926,7 +934,7 @@ class Messenger:
         is_plain = message_type is MessageType.COMMAND and priority is MessagePriority.NORMAL and not ttl_ms
         if not self._peers.have_told:
             check_terms(agent.agent_id, message_type, priority, ttl_ms)
-            await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
+            ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
         if isinstance(to, Capability):
             return await self._send_by_capability(agent, to, data, priority, ttl_ms, message_type)
         while True:
@@ -1045,7 +1053,7 @@ class Messenger:
         self.check_open(agent)
         from_agent = agent.agent_id
         check_terms(from_agent, message_type, priority, ttl_ms)
-        await self._until_known(agent, to)
+        ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
         if node_id is None and is_durable:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextvars import copy_context
 from functools import partial
 from heapq import nlargest
 from random import Random
@@ -23,7 +24,6 @@ from zmesh.core.routing import (
     MAX_ATTEMPTS,
     AskAgent,
     AttemptOutcome,
-    CancelAttempt,
     Chooser,
     FinishRequest,
     PlanEffect,
@@ -34,6 +34,7 @@ from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, 
 from zmesh.interfaces import Loads
 from zmesh.messaging.arguments import checked_capability
 from zmesh.messaging.delivery_status import Receipt
+from zmesh.messaging.late_links import LateLinks
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import Outbox, Route
@@ -85,11 +86,12 @@ class Destination(Target):
 class _Pool:
     """The candidates for one capability. None if the mesh has changed, so that they must be determined anew."""
 
-    __slots__ = ("admitted", "candidates", "chooser")
+    __slots__ = ("admitted", "candidates", "chooser", "punctual")
 
     def __init__(self, chance: Random) -> None:
         self.candidates: Sequence[Destination] | None = None
         self.admitted: Sequence[Destination] = ()
+        self.punctual: Sequence[Destination] = ()
         self.chooser: Chooser[Destination] = Chooser(chance)
 
 
@@ -110,6 +112,12 @@ class Router:
         self._destinations: dict[tuple[int, str], Destination] = {}
         self._sending: dict[Destination, None] = {}  # with messages not known to be acknowledged
         self._broken: dict[Destination, None] = {}  # whose breaker is not closed
+        self.late = LateLinks(runtime, links)
+        runtime.call_each_tick(self._look)
+
+    def _look(self, now: float) -> None:
+        if self._destinations or self.late.nodes:
+            self.late.look(now)
 
     # -- choosing ----------------------------------------------------------------------------------------------------
 
@@ -130,9 +138,25 @@ class Router:
             candidates = [candidate for candidate in candidates if candidate not in excluding]
             if not candidates:
                 raise UnknownAgent(f"every active agent with the capability {capability.name!r} has been tried")
+        if self.late.nodes and (excluding or choice not in KEYED):  # a key stays with its agent through a short delay
+            candidates = self._punctual(pool, candidates)
+            if choice == Choice.STICKY and any(tried.node_id in self.late.nodes for tried in excluding):
+                choice = Choice.LEAST_OUTSTANDING
         if self._sending and choice in LOAD_AWARE:
             self.settle()
         return pool.chooser.choose(candidates, choice, _key(capability, from_agent))
+
+    def choose_punctual(self, capability: Capability, from_agent: int) -> int | None:
+        """An agent with the capability whose node is not late; None if there is none."""
+        try:
+            chosen = self.choose(capability, from_agent, self.on_nodes(self.late.nodes))
+        except NetworkError:
+            return None
+        return None if chosen.node_id in self.late.nodes else chosen.agent_id
+
+    def on_nodes(self, nodes: Collection[str]) -> list[Destination]:
+        """The known agents of these nodes."""
+        return [known for known in self._destinations.values() if known.node_id in nodes]
 
     def choose_member(
         self, queue: tuple[str, str], from_agent: int, excluding: Collection[Destination] = ()
@@ -152,7 +176,7 @@ class Router:
         ]
         if not left:
             raise UnknownAgent(f"no member is left in the queue {queue[1]!r} of group {queue[0]!r}")
-        return pool.chooser.choose(left, Choice.LEAST_OUTSTANDING)
+        return pool.chooser.choose(self._punctual(pool, left) if self.late.nodes else left, Choice.LEAST_OUTSTANDING)
 
     def _capable(self, capability: str) -> list[tuple[int, str, int]]:
         """The active agents with a capability, on nodes that may offer it."""
@@ -236,6 +260,15 @@ class Router:
         if admitted != pool.admitted:
             pool.admitted = admitted
         return pool.admitted
+
+    def _punctual(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
+        """The candidates whose node is not late, or all if there is none."""
+        punctual = [candidate for candidate in candidates if candidate.node_id not in self.late.nodes]
+        if not punctual:
+            return candidates
+        if punctual != pool.punctual:
+            pool.punctual = punctual
+        return pool.punctual
 
     # -- load and circuit breakers -------------------------------------------------------------------------------------
 
@@ -508,7 +541,7 @@ class CapabilityRequester:
     """Sends requests to agents that the router chooses."""
 
     def __init__(self, router: Router, statistics: Counters, clock: Callable[[], float]) -> None:
-        self._router = router
+        self.router = router
         self.statistics = statistics
         self.clock = clock
 
@@ -524,7 +557,7 @@ class CapabilityRequester:
     ) -> AgentMessage:
         """The answer of an agent with the capability. Raises as ``Agent.request`` does."""
         deadline = self.clock() + timeout_s
-        choose = partial(self._router.choose, capability, from_agent)
+        choose = partial(self.router.choose, capability, from_agent)
         if not idempotent:
             return await self._ask_once(choose, ask, deadline)
         plan = RequestPlan(idempotent=idempotent, hedge_after_s=hedge_after_s)
@@ -549,7 +582,7 @@ class CapabilityRequester:
 
     async def ask_one(self, destination: Destination, ask: AskOne, timeout_s: float) -> AgentMessage:
         """Ask one agent, and report the result to its circuit breaker."""
-        router = self._router
+        router = self.router
         was_probe = router.begin(destination)
         has_failed: bool | None = None
         try:
@@ -564,7 +597,11 @@ class CapabilityRequester:
 
 
 class _Attempts:
-    """One request that may go to several agents, as its ``RequestPlan`` says."""
+    """One request that may go to several agents, as its ``RequestPlan`` says.
+
+    The caller's own task makes the first attempt, so a request that is answered in time costs no task. Each further
+    attempt is a task. If one of those decides the request, it interrupts the caller as ``asyncio.timeout`` does.
+    """
 
     def __init__(
         self,
@@ -579,99 +616,136 @@ class _Attempts:
         self._choose = choose
         self._ask = ask
         self._deadline = deadline
+        self._context = copy_context()  # of the caller: its deadline and its span
         self._tried: list[Destination] = []
-        self._fresh: dict[int, Coroutine[Any, Any, AgentMessage]] = {}  # not begun
+        self._open: dict[int, tuple[Outbox, int]] = {}  # by attempt: its link, and the least number of its record
         self._tasks: dict[int, asyncio.Task[AgentMessage]] = {}
         self._hedges: dict[int, None] = {}
-        self._ends: dict[int, AgentMessage | NetworkError] = {}
+        self._ends: dict[int, AgentMessage | BaseException] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._decisive: int | None = None  # the attempt whose end is that of the request
+        self._waiting: asyncio.Future[Any] | None = None  # the caller's task during the first attempt; then a future
 
     async def run(self) -> AgentMessage:
         """Return the answer. In any case, all other attempts are cancelled."""
-        clock = self._asking.clock
+        watchers, now = self._asking.router.late.watchers, self._asking.clock()
+        first, caller = self._choose(()), asyncio.current_task()
+        if caller is None:
+            raise UsageError("a request is awaited in a task of asyncio")
+        self._plan.begin(now)
+        self._note(0, first)
+        self._waiting, cancellations = caller, caller.cancelling()
+        watchers[self._look] = None
         try:
-            effects = self._plan.begin(clock())
-            while True:
-                if (finish := self._perform(effects, clock())) is not None:
-                    return self._result(finish.attempt)
-                effects = await self._next()
+            self._set_timer(now)
+            end: AgentMessage | BaseException
+            try:
+                end = await self._asking.ask_one(first, self._ask, self._deadline - now)
+            except (NetworkError, asyncio.CancelledError) as error:
+                end = error
+            self._waiting = None
+            if self._decisive is not None:  # ``_decide`` has cancelled the caller
+                if caller.uncancel() > cancellations:
+                    raise asyncio.CancelledError
+            elif isinstance(end, AgentMessage):
+                return end
+            elif isinstance(end, asyncio.CancelledError):
+                raise end
+            else:
+                self._ended(0, end)
+            if self._decisive is None:
+                self._waiting = asyncio.get_running_loop().create_future()
+                await self._waiting
+            return self._result()
         finally:
-            for attempt in list(self._tasks):
-                self._cancel(attempt)
+            del watchers[self._look]
+            self._waiting = None
+            if self._timer is not None:
+                self._timer.cancel()
+            while self._tasks:
+                self._tasks.popitem()[1].cancel()
 
-    def _perform(self, effects: Sequence[PlanEffect], now: float) -> FinishRequest | None:
-        pending = deque(effects)
-        while pending:
-            match pending.popleft():
-                case AskAgent(attempt):
-                    pending += self._begin(attempt, now)
-                case CancelAttempt(attempt):
-                    self._cancel(attempt)
-                case FinishRequest() as finish:
-                    return finish
-        return None
+    def _look(self) -> None:
+        """Ask one more agent if the nodes of all that have the request are late."""
+        is_late = self._asking.router.late.is_late
+        if self._decisive is not None or not all(is_late(*sent) for sent in self._open.values()):
+            return
+        failed = [attempt for attempt, end in self._ends.items() if isinstance(end, HandlerFailed)]
+        if failed:  # that is an answer too, and no better one is in sight
+            self._decide(failed[0])
+        else:
+            self._perform(self._plan.all_late(self._asking.clock()))
 
-    def _begin(self, attempt: int, now: float) -> Sequence[PlanEffect]:
+    def _hedge(self, due: float) -> None:
+        self._perform(self._plan.handle_timeout(due))
+
+    def _ended(self, attempt: int, end: AgentMessage | BaseException) -> None:
+        del self._open[attempt]
+        self._ends[attempt] = end
+        self._perform(self._plan.ended(self._asking.clock(), attempt, _outcome(end)))
+
+    def _task_ended(self, attempt: int, task: asyncio.Task[AgentMessage]) -> None:
+        end = asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
+        if self._tasks.pop(attempt, None) is not None and self._decisive is None:
+            self._ended(attempt, end)
+
+    def _perform(self, effects: Sequence[PlanEffect]) -> None:
+        """Carry out what the plan says. Attempts are cancelled only when the request ends, which ``run`` does."""
+        for effect in effects if self._decisive is None else ():
+            if isinstance(effect, AskAgent):
+                self._begin(effect.attempt)
+            elif isinstance(effect, FinishRequest):
+                self._decide(effect.attempt)
+
+    def _begin(self, attempt: int) -> None:
+        router = self._asking.router
+        late = [tried.node_id for tried in self._tried if tried.node_id in router.late.nodes]
         try:
-            destination = self._choose(self._tried)
-        except UnknownAgent as error:
-            self._ends.setdefault(attempt, error)
-            return self._plan.nobody_left(attempt)
-        statistics = self._asking.statistics
-        if self._tasks:
+            destination = self._choose(self._tried + router.on_nodes(late) if late and self._open else self._tried)
+        except NetworkError:
+            self._perform(self._plan.nobody_left(attempt))
+            return
+        asking, now = self._asking, self._asking.clock()
+        if self._open:
             self._hedges[attempt] = None
-            statistics.requests_hedged += 1
-        elif self._tried:
-            statistics.requests_failed_over += 1
+            asking.statistics.requests_hedged += 1
+        else:
+            asking.statistics.requests_failed_over += 1
+        self._note(attempt, destination)
+        answer = asking.ask_one(destination, self._ask, self._deadline - now)
+        self._tasks[attempt] = asyncio.get_running_loop().create_task(answer, context=self._context.copy())
+        self._tasks[attempt].add_done_callback(partial(self._task_ended, attempt))
+        self._set_timer(now)
+
+    def _note(self, attempt: int, destination: Destination) -> None:
+        outbox = self._asking.router.outbox_to(destination)
         self._tried.append(destination)
-        self._fresh[attempt] = self._asking.ask_one(destination, self._ask, self._deadline - now)
-        return ()
+        self._open[attempt] = outbox, outbox.next_record
 
-    async def _next(self) -> Sequence[PlanEffect]:
-        """Wait until an attempt ends or a hedge is due. Returns what to do then."""
-        clock, due, fresh = self._asking.clock, self._plan.next_deadline(), self._fresh
-        if due is None and not self._tasks and len(fresh) == 1:  # nothing else can happen: no task is needed
-            attempt, asking = fresh.popitem()
-            return self._plan.ended(clock(), attempt, await self._end_of(attempt, asking))
-        loop = asyncio.get_running_loop()
-        while fresh:
-            attempt, asking = fresh.popitem()
-            self._tasks[attempt] = loop.create_task(asking)
-        timeout_s = None if due is None else max(0.0, due - clock())
-        await asyncio.wait(self._tasks.values(), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        for attempt, task in self._tasks.items():
-            if task.done():
-                del self._tasks[attempt]
-                return self._plan.ended(clock(), attempt, await self._end_of(attempt, task))
-        return self._plan.handle_timeout(clock())
+    def _set_timer(self, now: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        due = self._plan.next_deadline()
+        self._timer = None if due is None else asyncio.get_running_loop().call_later(due - now, self._hedge, due)
 
-    async def _end_of(self, attempt: int, asking: Awaitable[AgentMessage]) -> AttemptOutcome:
-        try:
-            self._ends[attempt] = await asking
-        except NetworkError as error:
-            self._ends[attempt] = error
-            return _outcome(error)
-        return AttemptOutcome.ANSWERED
+    def _decide(self, attempt: int) -> None:
+        self._decisive, waiting = attempt, self._waiting
+        if 0 in self._open and waiting is not None:
+            waiting.cancel()
+        elif waiting is not None and not waiting.done():
+            waiting.set_result(None)
 
-    def _cancel(self, attempt: int) -> None:
-        task = self._tasks.pop(attempt)
-        task.add_done_callback(_retrieved)
-        task.cancel()
-
-    def _result(self, attempt: int) -> AgentMessage:
-        end = self._ends[attempt]
-        if isinstance(end, NetworkError):
+    def _result(self) -> AgentMessage:
+        end = self._ends[self._decisive or 0]
+        if isinstance(end, BaseException):
             raise end
-        self._asking.statistics.hedges_won += attempt in self._hedges
+        self._asking.statistics.hedges_won += self._decisive in self._hedges
         return end
 
 
-def _outcome(error: NetworkError) -> AttemptOutcome:
-    if isinstance(error, PeerLost | UnknownAgent):
+def _outcome(end: AgentMessage | BaseException) -> AttemptOutcome:
+    if isinstance(end, AgentMessage):
+        return AttemptOutcome.ANSWERED
+    if isinstance(end, PeerLost | UnknownAgent):
         return AttemptOutcome.LOST
-    return AttemptOutcome.TIMED_OUT if isinstance(error, RequestTimeout) else AttemptOutcome.FAILED
-
-
-def _retrieved(task: asyncio.Task[AgentMessage]) -> None:
-    """Retrieve the exception of an attempt that nobody waits for, so that asyncio does not log it."""
-    if not task.cancelled():
-        task.exception()
+    return AttemptOutcome.TIMED_OUT if isinstance(end, RequestTimeout) else AttemptOutcome.FAILED

@@ -9,12 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from copy import copy
 from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypedDict
 
-from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent, UsageError
+from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
 from zmesh.messaging.handlers import NOT_RESUMABLE
+from zmesh.messaging.late_links import LateLinks
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.requests import DEADLINE, TOO_LATE, FollowedRequest, OnProgress, Requests, no_answer, ttl_of
 from zmesh.messaging.runtime import NodeRuntime
@@ -134,6 +136,19 @@ class RequestOpener:
 RETRY_S: Final = 0.05  # between attempts to resume a stream whose node was lost
 
 
+class Detour(NamedTuple):
+    """How a stream finds another agent when its node is late. ``choose`` returns None if there is none."""
+
+    late: LateLinks
+    choose: Callable[[], int | None]
+
+
+class _Attempt(NamedTuple):
+    agent_id: int
+    opened: OpenRequest
+    followed: FollowedRequest
+
+
 class Stream:
     """The items of an answer, made by ``Agent.stream``. Iterate over it once, from one task.
 
@@ -153,6 +168,7 @@ class Stream:
         *,
         resume: bool,
         may_move: bool,
+        detour: Detour | None = None,
     ) -> None:
         """``choose`` returns the agent to ask, each time, and raises ``UnknownAgent`` if there is no other.
 
@@ -167,6 +183,9 @@ class Stream:
         self._followed = followed
         self._resume = resume
         self._may_move = may_move
+        self._detour = detour
+        self._next_agent: int | None = None  # to be asked now, because the node of the present one is late
+        self._earlier: _Attempt | None = None  # on a late node; it stays open until the present agent has an item
         self._agent_id = 0
         self._opened: OpenRequest | None = None
         self._is_over = False
@@ -186,34 +205,34 @@ class Stream:
 
     async def __anext__(self) -> bytes:
         self._opener.thread.check()
-        followed, sink = self._followed, self._followed.sink
-        if sink is None or (self._is_over and not followed.items):
+        followed = self._followed
+        if self._is_over:
             raise StopAsyncIteration
         if followed.waiter is not None:
             raise UsageError("another task waits for an item of this stream already")
         try:
+            if followed.items and followed.until < inf and self._opener.clock() >= followed.until:
+                raise self._opener.silence(self._agent_id, followed)
             while not followed.items:
                 await self._go_on()
+                followed = self._followed
         except BaseException as error:
             self._close(error)
             raise
         item = followed.items.popleft()
-        granted = sink.take(len(item))
+        granted = None if followed.sink is None else followed.sink.take(len(item))
         if granted is not None and self._opened is not None and not self._opened.future.done():
             self._opener.grant(self._opened, granted.items, granted.size)
         return item
 
     async def _go_on(self) -> None:
         """Wait for an item or the end, and open the stream if it is not open. Raises what ends the stream."""
-        followed, opened = self._followed, self._opened
+        opened = self._opened
         if opened is None:
             self._opened = await self._open()
-        elif not opened.future.done():
-            followed.waiter = self._opener.loop.create_future()
-            try:
-                await followed.waiter
-            finally:
-                followed.waiter = None
+        elif not opened.future.done() or self._earlier is not None:
+            await self._wait()
+            await self._avoid_late_node()
         else:
             self._opener.forget(opened)
             self._opened = None
@@ -222,6 +241,81 @@ class Stream:
                 self._is_over = True
                 raise StopAsyncIteration
             self._opened = await self._go_on_after(error)
+
+    async def _wait(self) -> None:
+        followed, earlier = self._followed, self._earlier
+        if self._opened is not None and self._opened.future.done():
+            return
+        watchers = self._detour.late.watchers if self._detour is not None else {}
+        followed.waiter = self._opener.loop.create_future()
+        if earlier is not None:
+            earlier.followed.waiter = followed.waiter
+        watchers[self._look] = None
+        try:
+            await followed.waiter
+        finally:
+            del watchers[self._look]
+            followed.waiter = None
+            if earlier is not None:
+                earlier.followed.waiter = None
+
+    # -- a node that is late -------------------------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        opened, detour = self._opened, self._detour
+        if opened is None or detour is None or (self._came and not self._resume) or self._next_agent is not None:
+            return
+        if detour.late.is_late(opened.route.outbox, opened.number):
+            self._next_agent = detour.choose()
+            if self._next_agent is not None:
+                self._followed.wake()
+
+    async def _avoid_late_node(self) -> None:
+        """Ask another agent if this one's node is late, and keep whichever of the two goes on first."""
+        agent_id, self._next_agent = self._next_agent, None
+        opened, earlier = self._opened, self._earlier
+        if opened is None or (agent_id is None and earlier is None):
+            return
+        if self._followed.items or _has_succeeded(opened):
+            self._drop_earlier()
+        elif earlier is not None and (earlier.followed.items or _has_succeeded(earlier.opened)):
+            self._go_back(earlier)
+        elif earlier is not None and opened.future.done():
+            self._detour = None  # the other agent has failed, perhaps because it cannot resume
+            self._go_back(earlier)
+        elif agent_id is not None and not opened.future.done():
+            await self._ask_instead(agent_id, opened)
+
+    async def _ask_instead(self, agent_id: int, opened: OpenRequest) -> None:
+        late = self._followed
+        followed = FollowedRequest(late.until, late.idle_s, late.on_progress, copy(late.sink), late.timeout_s)
+        try:
+            other = await self._opener.open(
+                self._from_agent, agent_id, Kind.STREAM, self._payload, self._priority, followed
+            )
+        except NetworkError:
+            return
+        if late.items or opened.future.done():  # while this waited for credit
+            self._opener.give_up(other)
+            return
+        if self._earlier is None:
+            self._earlier = _Attempt(self._agent_id, opened, late)
+        else:
+            self._opener.give_up(opened)
+        self._agent_id, self._opened, self._followed = agent_id, other, followed
+
+    def _go_back(self, earlier: _Attempt) -> None:
+        if self._opened is not None:
+            self._opener.give_up(self._opened)
+        self._agent_id, self._opened, self._followed = earlier
+        self._earlier = None
+
+    def _drop_earlier(self) -> None:
+        if self._earlier is not None:
+            self._opener.give_up(self._earlier.opened)
+            self._earlier = None
+
+    # -- opening, and opening again ------------------------------------------------------------------------------------
 
     async def _open(self) -> OpenRequest:
         tracing = self._opener.tracing
@@ -287,6 +381,7 @@ class Stream:
             self._opener.tracing.end(self._span, error)
             self._span = None
         self._followed.items.clear()
+        self._drop_earlier()
         if self._opened is not None:
             self._opener.give_up(self._opened)
             self._opened = None
@@ -308,11 +403,17 @@ class Stream:
                 self._opener.loop.call_soon_threadsafe(self._opener.give_up, opened)
 
 
+def _has_succeeded(opened: OpenRequest) -> bool:
+    future = opened.future
+    return future.done() and not future.cancelled() and future.exception() is None
+
+
 class RequestOptions(TypedDict, total=False):
     """Keyword arguments of ``Agent.request`` that few requests need."""
 
     idempotent: bool
-    """The handler may run twice: if the agent of a capability is lost, another one is asked."""
+    """The handler may run twice: if the agent of a capability is lost, or its node is late with its acknowledgement,
+    another one is asked."""
 
     hedge_after_s: float
     """Ask a second agent if the first has not answered after this many seconds. Only with ``idempotent``."""
