@@ -1,4 +1,4 @@
-"""``zmesh doctor`` finds out why two machines do not see each other. Each finding says what to do."""
+"""``zmesh doctor`` finds what is wrong on any node, and why machines do not meet. Each finding says what to do."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from msgspec import Struct
 
 import zmesh
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
-from zmesh.errors import JournalError, NetworkError
+from zmesh.errors import JournalError, NetworkError, UsageError
 from zmesh.model import NodeStatus
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
@@ -23,9 +23,12 @@ from zmesh.tools.options import Argument, ClientChoice, Reports, keystore_of, ne
 from zmesh.tools.output import clock_time, node_address
 
 if TYPE_CHECKING:
-    from zmesh import AgentNetwork, Incident
+    from zmesh import AgentNetwork, Incident, NodeActivity, NodeInfo
 
 CONNECT_S: Final = 3.0
+ANSWER_S: Final = 5.0
+ASKED_AT_ONCE: Final = 100  # nodes
+NAMED_NODES: Final = 8
 LEAST_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
@@ -45,12 +48,13 @@ ADDRESS: Final = Argument(
 class Finding(Struct, frozen=True):
     """The result of one check."""
 
-    is_well: bool
+    is_well: bool | None  # None: it could not be checked, which is no fault
     text: str
     advice: str = ""
 
     def report(self) -> Report:
-        lines = [f"{'ok' if self.is_well else '!!'}  {self.text}", *([f"    {self.advice}"] if self.advice else [])]
+        mark = {True: "ok", False: "!!", None: "??"}[self.is_well]
+        lines = [f"{mark}  {self.text}", *([f"    {self.advice}"] if self.advice else [])]
         return Report("finding", lines, {"ok": self.is_well, "text": self.text, "advice": self.advice or None})
 
 
@@ -81,16 +85,21 @@ def _judged(findings: Sequence[Finding]) -> Iterator[Report]:
 
 
 @network_command(
-    "doctor", "find out why machines do not see each other", ADDRESS, on_disk=without_node, listed_as="findings"
+    "doctor",
+    "find what is wrong on any node, and why machines do not meet",
+    ADDRESS,
+    on_disk=without_node,
+    listed_as="findings",
 )
 async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Reports:
     faults = 0
+    await context.until_settled()
     if context.is_client and (silence := await asyncio.to_thread(silent_node, context.config)):
         faults += 1
         advice = "it is stopped, or an agent's handler blocks it: look at its log, and restart it if it stays silent"
         yield Finding(False, silence, advice).report()
     async for finding in _findings(context.network, addresses):
-        faults += not finding.is_well
+        faults += finding.is_well is False
         yield finding.report()
     if faults and context.is_shell:
         raise FaultsFound(faults)
@@ -104,9 +113,10 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         *local_findings(str(network.config.home)),
     ):
         yield finding
-    reached = {node.node_id for node in network.registry.nodes() if node.connection or node.has_left}
+    for finding in await problems(network):
+        yield finding
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
-    for incident in latest_incidents(network.past_incidents(), reached, wanted):
+    for incident in latest_incidents(network.past_incidents(), wanted):
         if incident.kind == zmesh.IncidentKind.FOREIGN_MESH and incident.source in addresses:
             continue  # ``other_mesh`` gives the advice, and the doctor itself may have caused the incident
         is_elsewhere = incident.kind == zmesh.IncidentKind.MESSAGES_ELSEWHERE
@@ -125,6 +135,65 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         if all(finding.is_well for finding in found):
             for finding in await other_mesh(network, address):
                 yield finding
+
+
+async def problems(network: AgentNetwork) -> list[Finding]:
+    """Ask every node for its lasting faults. Nodes that are silent or gone are left to ``members``."""
+    nodes = [node for node in network.registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    answers: list[NodeActivity | Finding | None] = []
+    for first in range(0, len(nodes), ASKED_AT_ONCE):
+        answers += await asyncio.gather(*(_ask(network, node) for node in nodes[first : first + ASKED_AT_ONCE]))
+    told = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
+    # ``strong_store`` says it for all nodes that lack the store together with this one.
+    is_store_absent = any(problem.kind == "strong_store_absent" for problem in network.problems())
+    findings = [answer for answer in answers if isinstance(answer, Finding)]
+    findings += [
+        problem_finding(activity, problem)
+        for activity in told
+        for problem in activity.problems or ()
+        if not (is_store_absent and problem.kind == "strong_store_absent")
+    ]
+    up = {node.node_id for node in nodes}
+    findings += [
+        Finding(False, f"{agent.node_id}: agent {agent.agent_id} fails its health check", "see the log of its node")
+        for agent in network.registry.agents()
+        if agent.status is NodeStatus.INACTIVE and agent.node_id in up
+    ]
+    clients = {node.node_id for node in nodes if node.is_client}
+    well = [activity.node_id for activity in told if not activity.problems and activity.node_id not in clients]
+    if well:
+        names = ", ".join(well) if len(well) <= NAMED_NODES else f"{len(well):,} nodes"
+        findings.insert(0, Finding(True, f"no lasting problem on {names}"))
+    return findings
+
+
+async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding | None:
+    """A node's answer, or why there is none. A client need not answer: it may be a command that has just ended."""
+    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    try:
+        activity = await network.activity(node.node_id, ANSWER_S if node.is_client else timeout_s)
+        if activity.problems is not None:
+            return activity
+    except UsageError:
+        pass
+    except NetworkError as error:
+        advice = (
+            "its event loop is blocked, or messages to or from it do not get through: see its log, open all its "
+            "ports, and check the MTU of the line with 'ping -M do -s 1472'"
+        )
+        text = f"{node.node_id} sends heartbeats, but does not say how it is: {error}"
+        return None if node.is_client else Finding(False, text, advice)
+    text = f"{node.node_id} was not checked: it runs an earlier version of zmesh, which does not tell its problems"
+    return None if node.is_client else Finding(None, text)
+
+
+def problem_finding(activity: NodeActivity, problem: Incident) -> Finding:
+    """Name the source unless the reason does. An agent that fails comes with its last error."""
+    is_named = problem.source == activity.node_id or problem.source in problem.reason
+    what = problem.reason if is_named else f"{problem.source}: {problem.reason}"
+    errors = [text for agent_id, _, text in activity.errors if problem.source == f"agent {agent_id}"]
+    advice = f"its last error: {errors[0]}" if errors and problem.kind == zmesh.IncidentKind.AGENT_FAILING else ""
+    return Finding(False, f"{activity.node_id}, since {clock_time(problem.at_ms)}: {what}", advice)
 
 
 def incident_finding(incident: Incident) -> Finding:
@@ -216,12 +285,10 @@ def local_findings(directory: str) -> list[Finding]:
     ]
 
 
-def latest_incidents(
-    incidents: Iterable[Incident], reached: Container[str] = (), wanted: Container[str] | None = None
-) -> list[Incident]:
+def latest_incidents(incidents: Iterable[Incident], wanted: Container[str] | None = None) -> list[Incident]:
     """The last incident of each kind and source, without those of revocations that were undone.
 
-    An incident ``one_sided`` about a node in ``reached`` is omitted: the node was slow to answer, but answers now.
+    The beginnings of lasting faults are omitted: ``problems`` has those that have not ended.
     ``wanted`` has the addresses that the user configured, and is None if this node is alone. Once the node has found
     others, a silent address that it only remembers is no fault: it may belong to a program that has ended.
     """
@@ -235,7 +302,7 @@ def latest_incidents(
                 f"belongs to {incident.source}, which was taken out",
             )
             latest = {key: each for key, each in latest.items() if not any(map(each.reason.__contains__, revoked))}
-        elif incident.kind == kinds.ONE_SIDED and incident.source in reached:
+        elif incident.is_lasting or incident.kind == kinds.AUDIT_RESTORED:
             continue
         elif wanted is None or incident.kind not in searches or incident.source in wanted:
             latest[incident.kind, incident.source] = incident

@@ -17,7 +17,9 @@ import msgspec
 import zmesh
 from zmesh.config import nearest
 from zmesh.errors import NetworkError, UsageError
+from zmesh.incidents import IncidentLog
 from zmesh.model import Capability, NodeStatus, now_ms
+from zmesh.process.tasks import Tasks
 from zmesh.tools.commands import CommandContext, parse_destination
 from zmesh.tools.console import Report
 from zmesh.tools.door_socket import silent_node
@@ -120,6 +122,7 @@ async def events(context: CommandContext, count: int | None) -> Reports:
 
 async def _events(network: AgentNetwork) -> AsyncIterator[Report]:
     found: asyncio.Queue[Report] = asyncio.Queue()
+    tasks = Tasks(IncidentLog(lambda incident: found.put_nowait(incident_report(incident))))
 
     async def members() -> None:
         reports = RegistryReports(node.node_id for node in network.registry.nodes())
@@ -131,14 +134,13 @@ async def _events(network: AgentNetwork) -> AsyncIterator[Report]:
         async for incident in network.incidents():
             found.put_nowait(incident_report(incident))
 
-    watching = [asyncio.ensure_future(members()), asyncio.ensure_future(incidents())]
+    tasks.keep("events of members", members)
+    tasks.keep("events of incidents", incidents)
     try:
         while True:
             yield await found.get()
     finally:
-        for task in watching:
-            task.cancel()
-        await asyncio.gather(*watching, return_exceptions=True)
+        await tasks.close()
 
 
 @network_command(
@@ -266,6 +268,7 @@ async def report(context: CommandContext) -> Reports:
         "agents": network.registry.agents(),
         "statistics": network.statistics(),
         "losses": network.losses()[-100:],
+        "problems": network.problems(),
         "incidents": network.past_incidents(),
     }
     data = msgspec.json.format(msgspec.json.encode(content)) + b"\n"

@@ -14,6 +14,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.model import message_sources
+
 UNKNOWN: Final = "an unknown address"
 MAX_SOURCES: Final = 1024  # reported for each kind: strangers may use any number of addresses
 
@@ -33,6 +35,8 @@ class IncidentKind(enum.StrEnum):
 
     # Connections
     ONE_SIDED = "one_sided"  # a peer reaches this node, but this node cannot reach the peer
+    LINK_STALLED = "link_stalled"  # a peer sends heartbeats, but acknowledges no message
+    GROUPS_STALLED = "groups_stalled"  # a peer sends heartbeats, but what it publishes to groups does not arrive
     CANNOT_CONNECT = "cannot_connect"  # no connection for messages to a peer can be made now
     NO_MORE_FILES = "no_more_files"  # the process has reached its limit of open files
     NO_UNIX_SOCKET = "no_unix_socket"  # nodes of this machine must reach this one over TCP
@@ -76,7 +80,8 @@ class IncidentKind(enum.StrEnum):
     AUDIT_REWOUND = "audit_rewound"  # a peer's audit log no longer has what this node has countersigned
 
     # Agents, messages and work
-    BLOCKED = "blocked"  # a handler has blocked the event loop for seconds
+    BLOCKED = "blocked"  # the event loop was blocked for seconds, or for a large share of the time
+    AGENT_FAILING = "agent_failing"  # many messages of an agent make its handler raise, or time out
     STOOD_STILL = "stood_still"  # the whole process did not run for seconds
     INTERNAL_ERROR = "internal_error"  # a background task failed because of a bug in zmesh
     SHARED_AGENT_ID = "shared_agent_id"  # two nodes have an agent with the same id
@@ -154,6 +159,7 @@ class Incident(Struct, frozen=True, kw_only=True):
     source: str  # a node's name, or an address
     count: int  # how many incidents of this kind there had been, this one included
     at_ms: int = 0  # the time, in ms since the epoch
+    is_lasting: bool = False  # it is the beginning of a fault that ``AgentNetwork.problems`` lists until it ends
 
 
 class IncidentLog:
@@ -184,7 +190,10 @@ class IncidentLog:
             lasting[source] = replace(lasting[source], reason=reason)
         elif len(lasting) < MAX_SOURCES:
             self._counts[kind] += 1
-            lasting[source] = Incident(kind=str(kind), reason=reason, source=source, count=self._counts[kind])
+            wall_ms, _ = message_sources.get()
+            lasting[source] = Incident(
+                kind=str(kind), reason=reason, source=source, count=self._counts[kind], at_ms=wall_ms(), is_lasting=True
+            )
             self._notify(lasting[source])
 
     def end(self, kind: IncidentKind, *, source: str) -> None:
@@ -192,8 +201,12 @@ class IncidentLog:
         self._lasting.get(kind, {}).pop(source, None)
 
     def problems(self) -> list[Incident]:
-        """The faults that have begun and not ended."""
-        return [incident for lasting in self._lasting.values() for incident in lasting.values()]
+        """The faults that have begun and not ended. Safe in any thread."""
+        return [incident for lasting in dict(self._lasting).values() for incident in dict(lasting).values()]
+
+    def sources(self, kind: IncidentKind) -> list[str]:
+        """The sources of the faults of one kind that have begun and not ended."""
+        return list(self._lasting.get(kind, ()))
 
     def settle(self, kind: IncidentKind, machine: str) -> None:
         """Forget the reports of one kind about a machine's nodes, so that a new incident is reported again."""

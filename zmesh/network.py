@@ -366,7 +366,7 @@ class AgentNetwork:
         return self._joined.statistics()
 
     async def activity(self, node_id: str, timeout_s: float = 5.0) -> NodeActivity:
-        """Ask any node of the mesh for its statistics, and for how much it sends to each other node.
+        """Ask any node of the mesh for its statistics, its problems, and how much it sends to each other node.
 
         Raises ``UsageError`` if that node runs an earlier version, ``PeerLost``, ``RequestTimeout``, ``NotJoined``.
         """
@@ -558,6 +558,14 @@ class AgentNetwork:
     def past_incidents(self) -> list[Incident]:
         """The last 1,000 incidents, oldest first. Also works while the network is not joined."""
         return list(self._past_incidents)
+
+    def problems(self) -> list[Incident]:
+        """The faults of this node that last now, oldest first: what is broken, or stands still.
+
+        ``at_ms`` says since when. Each was an incident when it began, and leaves this list when it ends. ``activity``
+        has those of any other node. Raises ``NotJoined``.
+        """
+        return self._joined.problems()
 
     def report_incident(self, kind: str, reason: str, source: str = "") -> None:
         """Report an incident of your own program. ``incidents()`` and the prompt of ``zmesh-node`` show it.

@@ -31,6 +31,7 @@ from zmesh.model import NodeStatus
 from zmesh.monitoring.activity import MeshActivity
 from zmesh.monitoring.audit_search import AuditSearch
 from zmesh.monitoring.auditor import Auditor
+from zmesh.monitoring.progress import ProgressWatch
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
 from zmesh.process.loop import LoopThread
 from zmesh.process.tasks import Tasks
@@ -142,7 +143,8 @@ class Node:
         self._partitions = Partitions(self.plane.runtime, self.registry, self.shared.has_majority)
         self.coordination = self._make_coordination()
         self.maintenance = self._make_maintenance()
-        self.activity = MeshActivity(self.plane, self.registry, self._link_to, self.statistics)
+        self.activity = MeshActivity(self.plane, self.registry, self._link_to, self.statistics, self.problems)
+        self._progress = ProgressWatch(self.plane, self.registry, self.messenger.groups.subscriptions, self._ways)
         self._coordinator = Coordinator(
             self._loop,
             self.plane,
@@ -319,6 +321,10 @@ class Node:
         order = await asyncio.to_thread(act)
         self.control.refresh_rulings()
         return await self.policy.wait_until_everywhere(order.number, timeout_s)
+
+    def problems(self) -> list[Incident]:
+        """See ``AgentNetwork.problems``."""
+        return sorted((*self._incidents.problems(), *self._planes.problems()), key=lambda problem: problem.at_ms)
 
     def statistics(self) -> Statistics:
         """See ``AgentNetwork.statistics``."""
@@ -593,11 +599,14 @@ class Node:
             fingerprint=identity.fingerprint,
             incarnation=self.record.incarnation,
             addresses=tuple(endpoint_of(host, port) for host in hosts),
-            discovery=self._search.states() if self._search is not None else {},
+            discovery=self._ways(),
             has_authority=self.credentials.has_authority(),
             is_client=self.config.client,
             has_policy=self.policy.is_in_force,
         )
+
+    def _ways(self) -> dict[str, str]:
+        return self._search.states() if self._search is not None else {}
 
     def _note_shared_id(self, agent_id: int, other: str) -> None:
         self.plane.runtime.tasks.spawn(self._report_shared_id(agent_id, other))

@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol, Unpack
 from zmesh.config import NetworkConfig
 from zmesh.core.membership.messages import AuthorityPart, NodeRecord, RecordChanges
 from zmesh.discovery.addresses import Announcement
-from zmesh.incidents import IncidentLog
+from zmesh.incidents import Incident, IncidentLog
 from zmesh.interfaces import Carrier, ControlNotice, Loads, Seal
 from zmesh.security import Authority, Identity, RunningNode, StateFiles
 from zmesh.security.administration import Administration
@@ -210,6 +210,9 @@ class OpenPlanes(Protocol):
     @property
     def control(self) -> Control:
         """The control plane."""
+
+    def problems(self) -> list[Incident]:
+        """The lasting faults of the control plane and of the carrier."""
 
     def policy(self) -> PolicyOrder | None:
         """The policy that this machine had stored at the start. A ``PolicyNotice`` reports each later one."""

@@ -9,6 +9,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from zmesh.incidents import Incident
+
 
 class Counters(msgspec.Struct):
     """The counters of a node since it joined. Each undelivered message is in a ``lost`` or ``dropped`` counter."""
@@ -171,6 +173,13 @@ class NodeActivity(Struct, frozen=True, kw_only=True):
     # By agent id: the messages that the agent got since it was registered, and how many of them wait or are being
     # handled.
     agents: dict[int, tuple[int, int]] = {}  # the 100 agents with the most
+    # What ``AgentNetwork.problems`` returns there; None if the node runs an earlier version. If a policy does not let
+    # this node ``administer``, only their kinds and times are told.
+    problems: list[Incident] | None = None
+    failures: dict[int, int] = {}  # by agent id: handlers that raised, and requests that timed out in it; 100 at most
+    # The last different errors of those agents, newest first: the agent's id, the time in ms since the epoch, and the
+    # text. Empty if a policy does not let this node ``administer``.
+    errors: list[tuple[int, int, str]] = []
 
 
 class ControlStatistics(Struct, frozen=True):

@@ -54,11 +54,6 @@ def test_revocations_that_were_taken_back_are_no_fault() -> None:
     assert latest_incidents([*revoked, reinstated]) == []
 
 
-def test_a_node_that_was_slow_to_answer_needs_no_other_firewall() -> None:
-    slow, blocked = (Incident(kind="one_sided", reason="", source=name, count=1) for name in ("slow", "blocked"))
-    assert latest_incidents([slow, blocked], reached={"slow"}) == [blocked]
-
-
 def test_who_has_found_others_has_no_fault_in_addresses_that_nobody_gave() -> None:
     given, remembered = (Incident(kind="seed_unanswered", reason="", source=name, count=1) for name in ("a", "b"))
     assert latest_incidents([given, remembered], wanted=["a"]) == [given]

@@ -66,6 +66,7 @@ REVIEW_INTERVAL_S: Final = 1.0
 READ_OUT_S: Final = 0.5  # after a node is cut off: by then, all that it had sent has been read and dropped
 CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is recorded
 T = TypeVar("T")
+GONE_MS: Final = 60_000  # a node that gets no answer from this one leaves its view, and comes back, again and again
 HEARD_MS: Final = 1500  # a node heard within this time is alive: an introduction takes longer than this to fail
 
 
@@ -307,6 +308,9 @@ class Members:
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
         self._routes.review()
+        for node_id in self._incidents.sources(IncidentKind.ONE_SIDED):
+            if node_id not in view.members and self.heard_ms.get(node_id, 0) < now_ms() - GONE_MS:
+                self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
         for node_id in [node_id for node_id, at in self.strangers.items() if now - at >= self._forget_after_s]:
             del self.strangers[node_id]
             self._routes.forget(node_id)
@@ -336,6 +340,7 @@ class Members:
         """Handle a node to which we have introduced ourselves, and which answered at ``route``."""
         self.allowed.admit(verified, certificate)
         self._routes.met(contact, route)
+        self._incidents.end(IncidentKind.ONE_SIDED, source=contact.node_id)
         self._notices.settle(contact.node_id)
         self.greeted(contact)
 
@@ -353,7 +358,7 @@ class Members:
             f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
             f"{first + PORTS_PER_NODE - 1} in the firewall of its machine"
         )
-        self._incidents.report(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
+        self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
 
     def superseded(self, above: int) -> bool:
         """Handle a refused introduction: the mesh remembers a later start of this node, with the incarnation ``above``.
@@ -383,8 +388,9 @@ class Members:
             data = encode_record(record)
         except MessageTooLarge as error:
             reason = f"other nodes cannot learn of this node's agents: {error}"
-            self._incidents.report(IncidentKind.RECORD_TOO_LARGE, source=record.node_id, reason=reason)
+            self._incidents.begin(IncidentKind.RECORD_TOO_LARGE, source=record.node_id, reason=reason)
             return
+        self._incidents.end(IncidentKind.RECORD_TOO_LARGE, source=record.node_id)
         self.record = record
         contact, certificate = contact_of(record), record.certificate
         self._do(self.machine.restate(self._clock(), contact=contact, record=data, certificate=certificate))
@@ -516,6 +522,8 @@ class Members:
             self.strangers[node_id] = self._clock()
             self._outgoing.knows_us(node_id)
             self._routes.lost(node_id)
+            if change.has_ended:
+                self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
             self._lost(node_id)
 
     def _record_came(self, alive: Alive, record: bytes) -> None:

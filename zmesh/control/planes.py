@@ -31,7 +31,7 @@ from zmesh.discovery.addresses import (
 )
 from zmesh.discovery.search import Discovery
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
-from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, SharedPlaneState
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
@@ -130,6 +130,7 @@ class OpenZmqPlanes:
             self._context.destroy(0)
             raise
         self.seal = BroadcastSigner(identity, self._verifier, now_ms)
+        self._carrier_incidents = IncidentLog(notify)
         self.carrier = NodeCarrier(
             asyncio.get_running_loop(),
             self._context,
@@ -137,7 +138,7 @@ class OpenZmqPlanes:
             self._bound.data,
             self._bound.publish,
             self._plane_state,
-            IncidentLog(notify),
+            self._carrier_incidents,
             uses_unix=config.unix_sockets,
             uses_tls=config.tls,
             tls_socket=self._tls_socket,
@@ -237,6 +238,9 @@ class OpenZmqPlanes:
             nearby=nearby,
             least_wait_s=self._config.effective_timings.least_wait_s,
         )
+
+    def problems(self) -> list[Incident]:
+        return [*self.control.problems(), *self._carrier_incidents.problems()]
 
     def start_control(self, record: NodeRecord) -> None:
         self._count_turns()

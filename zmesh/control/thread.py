@@ -6,9 +6,11 @@ thread: it polls the sockets, and drives the members, the introductions and the 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import random
 import sys
+import sysconfig
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -24,7 +26,7 @@ from zmesh.control.introduction import FindAuthority, Introductions, Introductio
 from zmesh.control.members import Members
 from zmesh.core.membership.messages import NodeRecord, RecordChanges
 from zmesh.errors import check
-from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, Loads, SharedPlaneState
 from zmesh.messaging import mailbox
 from zmesh.model import now_ms
@@ -161,6 +163,10 @@ class ControlPlane:
         loop = self.loop
         return loop.members.awaited() | loop.introductions.answering() if loop is not None else set()
 
+    def problems(self) -> list[Incident]:
+        """The lasting faults that the control thread has found."""
+        return self._incidents.problems()
+
     def statistics(self) -> ControlStatistics:
         """The counters."""
         loop = self.loop
@@ -227,28 +233,64 @@ class StandstillWatch:
 
 
 BLOCKED_S: Final = 3  # whole seconds without a turn of the event loop, after which it is reported
+FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
+STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 
 
 class HandlerWatch:
-    """Detects a handler that blocks the event loop and so the whole node, and reports its line."""
+    """Detects a handler or other code that blocks the event loop and so the whole node, and reports its line."""
 
-    def __init__(self, incidents: IncidentLog, plane_state: SharedPlaneState, loop_thread: int) -> None:
+    def __init__(
+        self, incidents: IncidentLog, plane_state: SharedPlaneState, loop_thread: int, least_wait_s: float
+    ) -> None:
+        """``least_wait_s`` is that of ``Timings``: on a machine that stalls, only a handler is sure to be at fault."""
+        self._least_wait_s = least_wait_s
+        self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
         self._incidents = incidents
         self._plane_state = plane_state
         self._loop_thread = loop_thread
         self._turns = self._still_s = 0
+        self._line = ""  # of the present block, once it is reported
+        self._free_s: dict[str, int] = {}  # by line: the time since it blocked
 
     def review(self) -> None:
         """Compare the loop's turns with those at the last call. Call this once a second."""
         turns = self._plane_state.loop_turns
         self._still_s = self._still_s + 1 if turns == self._turns else 0
         self._turns = turns
-        if self._still_s >= BLOCKED_S and (line := _handler_line(self._loop_thread)):
+        if self._still_s < BLOCKED_S:
+            self._line = ""
+        elif not self._line:
+            self._report()
+        self._free_s = {line: 0 if line == self._line else free_s + 1 for line, free_s in self._free_s.items()}
+        for line in [line for line, free_s in self._free_s.items() if free_s >= FREE_S]:
+            del self._free_s[line]
+            self._incidents.end(IncidentKind.BLOCKED, source=line)
+
+    def _report(self) -> None:
+        what, line = "handler", _handler_line(self._loop_thread)
+        if not line and self._still_s >= self._least_wait_s:
+            task = asyncio.current_task(self._loop) if self._loop is not None else None
+            what = "line" if task is None else f"line of the task {task.get_name()!r}"
+            line = _calling_line(self._loop_thread)
+        if line:
             reason = (
-                "this handler has blocked its node's event loop for seconds, and other messages wait: "
+                f"this {what} has blocked its node's event loop for seconds, and other messages wait: "
                 "put slow calls into 'await asyncio.to_thread(...)'"
             )
-            self._incidents.report(IncidentKind.BLOCKED, source=line, reason=reason)
+            self._line, self._free_s[line] = line, 0
+            self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason)
+
+
+def _calling_line(thread: int) -> str:
+    """The innermost line on that thread that is not of Python's own library."""
+    frame = sys._current_frames().get(thread)
+    while frame is not None:
+        name = frame.f_code.co_filename
+        if not name.startswith((STANDARD_LIBRARY, "<frozen")) or "-packages" in name:
+            return _shown(frame)
+        frame = frame.f_back
+    return ""
 
 
 def _handler_line(thread: int) -> str:
@@ -364,7 +406,7 @@ class ControlLoop:
         ]
         allowed.when_expelled(self._cut)
         self._standstill = StandstillWatch(incidents, identity.node_id, threading.get_ident())
-        self._handler_watch = HandlerWatch(incidents, plane_state, threading.get_ident())
+        self._handler_watch = HandlerWatch(incidents, plane_state, threading.get_ident(), timings.least_wait_s)
         self._review_at = 0.0
         self._ends_at = float("inf")
         self._says_goodbye = False

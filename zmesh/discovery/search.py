@@ -154,7 +154,9 @@ class Discovery:
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
 
     def _failed(self, way: str, reason: str) -> None:
-        self._incidents.report(IncidentKind.DISCOVERY_FAILED, source=way, reason=reason, always=True)
+        """The problem ends when ``states`` no longer shows it. A way calls this only with news, so each is told."""
+        self._incidents.end(IncidentKind.DISCOVERY_FAILED, source=way)
+        self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=way, reason=reason)
 
     def _make_mdns(self) -> MdnsDiscovery:
         from zmesh.discovery.mdns import MdnsDiscovery  # slow to import, and not every node needs it

@@ -8,8 +8,20 @@ from time import monotonic
 from typing import Final, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from zmesh import AgentNetwork, AgentNode, Durations, NetworkError, NodeActivity, NodeInfo, NodeStatus
+from zmesh import (
+    AgentNetwork,
+    AgentNode,
+    Durations,
+    Incident,
+    IncidentKind,
+    NetworkError,
+    NodeActivity,
+    NodeInfo,
+    NodeStatus,
+    UsageError,
+)
 from zmesh.model import MeshStatus, now_ms
 from zmesh.statistics import Counters
 from zmesh.version import __version__
@@ -19,7 +31,9 @@ ANSWER_S: Final = 0.8  # for the answer of one node
 MAX_ASKED: Final = 100  # nodes; there are no rates for further ones
 MAX_AGENTS: Final = 1000  # in one view
 LONGEST_S: Final = 10.0  # shown for durations above the last class of ``Durations``
+UNANSWERED_S: Final = 2.0  # two questions in a row
 RECENT_S: Final = 5.0  # the longest time between two samples for a rate
+WITHHELD: Final = "only a token that may 'administer' shows the details"
 LOST: Final = tuple(name for name in Counters.__struct_fields__ if name.startswith("lost_"))
 
 
@@ -43,6 +57,8 @@ class LiveNode(Struct, frozen=True):
 
     info: NodeInfo
     rates: NodeRates | None
+    problems: list[Incident] | None = None  # None if it was not asked, did not answer, or runs an earlier version
+    is_unanswered: bool = False  # it was asked, and has not answered for some seconds
 
 
 class LiveAgent(Struct, frozen=True):
@@ -52,6 +68,10 @@ class LiveAgent(Struct, frozen=True):
     handled: float | None  # messages a second
     waiting: int | None  # messages that wait for it or are being handled
     breaker: str  # "open" while this node skips the agent because it fails too often
+    failures: int | None = None  # handlers that raised and requests that timed out in it, since it was registered
+    failed: float | None = None  # the same, in a second
+    errors: list[tuple[int, str]] = []  # the last different ones, newest first: the time in ms, and the text
+    is_failing: bool = False  # its node has the problem ``agent_failing`` for it
 
 
 class LiveMesh(Struct, frozen=True, kw_only=True):
@@ -67,6 +87,15 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     agent_count: int
     traffic: list[tuple[str, str, float]]  # sender, receiver, and messages a second
 
+    def without_details(self) -> LiveMesh:
+        """For callers that may not administer the mesh: they see what kind of thing is wrong, and no texts."""
+
+        def withheld(problem: Incident) -> Incident:
+            return replace(problem, source="", reason=f"{problem.kind.replace('_', ' ')}; {WITHHELD}")
+
+        nodes = [replace(node, problems=node.problems and list(map(withheld, node.problems))) for node in self.nodes]
+        return replace(self, nodes=nodes, agents=[replace(agent, errors=[]) for agent in self.agents])
+
 
 class _Sample(NamedTuple):
     at: float
@@ -79,6 +108,7 @@ class Observer:
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
         self._samples: dict[str, _Sample] = {}
+        self._silent_since: dict[str, float] = {}  # nodes that have not answered the last question
         self._looking: asyncio.Task[LiveMesh] | None = None
         self._looked_at = 0.0
         self._watchers = 0
@@ -98,10 +128,12 @@ class Observer:
             if not self._watchers and self._looking is not None:
                 self._looking.cancel()
                 self._looking = None
+                self._silent_since.clear()
 
     async def _view(self) -> LiveMesh:
         now = monotonic()
         if self._looking is None or now - self._looked_at > INTERVAL_S / 2:
+            # Each watcher awaits this task, and gets its failure.
             self._looking, self._looked_at = asyncio.create_task(self._look()), now
         looking = self._looking
         await asyncio.wait((looking,))  # if one watcher leaves, this continues for the others
@@ -112,7 +144,10 @@ class Observer:
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         asked = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED][:MAX_ASKED]
         answers = await asyncio.gather(*map(self._ask, asked))
-        self._samples = now = {each.activity.node_id: each for each in answers if each is not None}
+        now = {each.activity.node_id: each for each in answers if each is not None}
+        self._silent_since = {name: self._silent_since[name] for name in asked if name in self._silent_since}
+        # One late answer does not make the problems of a node vanish from the page.
+        self._samples = {name: before[name] for name in asked if name in before and _is_recent(before[name])} | now
         pairs = {name: (before[name], now[name]) for name in now if name in before and _is_recent(before[name])}
         agents, info = network.registry.agents(), network.info()
         return LiveMesh(
@@ -121,29 +156,62 @@ class Observer:
             mesh=info.mesh,
             version=__version__,
             status=network.coordinator.status(),
-            nodes=[LiveNode(node, _rates(*pairs[node.node_id]) if node.node_id in pairs else None) for node in nodes],
+            nodes=[self._node(node, pairs.get(node.node_id)) for node in nodes],
             agents=self._agents(agents[:MAX_AGENTS], pairs),
             agent_count=len(agents),
             traffic=[each for pair in pairs.values() for each in _traffic(*pair)],
         )
 
     async def _ask(self, node_id: str) -> _Sample | None:
+        began = monotonic()
         try:
             activity = await self._network.activity(node_id, ANSWER_S)
-        except NetworkError:  # the node does not answer, or runs an earlier version
+        except UsageError:  # the node runs an earlier version
             return None
+        except NetworkError:
+            self._silent_since.setdefault(node_id, began)
+            return None
+        self._silent_since.pop(node_id, None)
         return _Sample(monotonic(), activity)
+
+    def _node(self, info: NodeInfo, pair: tuple[_Sample, _Sample] | None) -> LiveNode:
+        sample, now = self._samples.get(info.node_id), monotonic()
+        is_unanswered = now - self._silent_since.get(info.node_id, now) > UNANSWERED_S
+        problems = None if sample is None else sample.activity.problems
+        return LiveNode(info, None if pair is None else _rates(*pair), problems, is_unanswered)
 
     def _agents(self, agents: list[AgentNode], pairs: Mapping[str, tuple[_Sample, _Sample]]) -> list[LiveAgent]:
         breakers = {(route.agent_id, route.node_id): route.breaker for route in self._network.routes()}
         found = []
         for agent in agents:
-            handled = waiting = None
+            handled = waiting = failed = None
             if (pair := pairs.get(agent.node_id)) is not None:
                 (came_before, _), (came, waiting) = (each.activity.agents.get(agent.agent_id, (0, 0)) for each in pair)
                 handled = _rate(came_before, came, *pair)
-            found.append(LiveAgent(agent, handled, waiting, breakers.get((agent.agent_id, agent.node_id), "closed")))
+                failed_before, failures = (each.activity.failures.get(agent.agent_id, 0) for each in pair)
+                failed = _rate(failed_before, failures, *pair)
+            live = LiveAgent(agent, handled, waiting, breakers.get((agent.agent_id, agent.node_id), "closed"))
+            sample = self._samples.get(agent.node_id)
+            found.append(live if sample is None else _with_failures(live, sample.activity, failed))
         return found
+
+
+def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | None) -> LiveAgent:
+    if activity.problems is None:
+        return agent
+    agent_id = agent.info.agent_id
+    if not (failures := activity.failures.get(agent_id, 0)):
+        return replace(agent, failures=0, failed=failed)
+    return replace(
+        agent,
+        failures=failures,
+        failed=failed,
+        errors=[(at_ms, text) for of, at_ms, text in activity.errors if of == agent_id],
+        is_failing=any(
+            (problem.kind, problem.source) == (IncidentKind.AGENT_FAILING, f"agent {agent_id}")
+            for problem in activity.problems
+        ),
+    )
 
 
 def _is_recent(sample: _Sample) -> bool:

@@ -117,6 +117,7 @@ class MeshCollector(Collector):
                 for name, text in GAUGES.items()
             ),
             *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
+            *_problems(self._network, node),
             *_members(self._network, node),
             *_strong_store(statistics, node),
             *_disk(self._network, node),
@@ -148,6 +149,14 @@ def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metri
         counter.add_metric(list(node.values()), value)
         yield counter
     yield from families.values()
+
+
+def _problems(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+    """A kind has a series only while it has problems: there are a hundred kinds."""
+    family = GaugeMetricFamily("zmesh_problems", "Faults of the node that last now, by kind.", labels=[*node, "kind"])
+    for kind, count in Counter(problem.kind for problem in network.problems()).items():
+        family.add_metric([*node.values(), kind], count)
+    yield family
 
 
 def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:

@@ -65,11 +65,12 @@ class Leaders(Struct, frozen=True):
 
 @operation("GET", "/v1/live", NoTerms, {"mesh": LiveMesh})
 async def live(request: Request, _: NoTerms) -> Response:
-    """The nodes and agents of the mesh with their rates and queues, once a second."""
+    """The nodes and agents of the mesh with their rates, queues, problems and failures, once a second."""
+    caller = caller_of(request)
 
     async def views() -> Events:
         async for view in gateway_of(request).observer.views():
-            yield "mesh", view
+            yield "mesh", view if caller.may(Act.ADMINISTER, "the mesh") else view.without_details()
 
     return await streamed(request, views())
 

@@ -473,14 +473,17 @@ class UnansweredRequests:
             del self._answering[key]
             self.end(message)
 
-    def cancel(self, outbox: Outbox, numbers: Iterable[int]) -> None:
-        """Mark requests that were given up, and stop the streams that answer them."""
+    def cancel(self, outbox: Outbox, numbers: Iterable[int]) -> list[ReceivedMessage]:
+        """Mark requests that were given up, and stop the streams that answer them. Returns those that were open."""
+        given_up = []
         for number in numbers:
             message = self._open.pop((outbox.origin, number), None)
             if message is not None:
                 message._is_cancelled = True
+                given_up.append(message)
             if (answering := self._answering.get((outbox.origin, number))) is not None:
                 answering.cancel()
+        return given_up
 
     def response_options_of(self, outbox: Outbox, number: int) -> ResponseOptions | None:
         """The options of a request that was read; None for any other."""

@@ -34,7 +34,7 @@ class Losses:
         self.watched = AwaitedOutcomes()
         self._node_id = node_id
         self._statistics = statistics
-        self._wall_ms = wall_ms
+        self.wall_ms = wall_ms
 
     def note(
         self,
@@ -60,7 +60,7 @@ class Losses:
         here = self._node_id
         loss = Loss(
             cause,
-            self._wall_ms(),
+            self.wall_ms(),
             message_id,
             count,
             here if from_node is None else from_node,

@@ -22,6 +22,7 @@ import msgspec
 from zmesh.core.life import LossCause, MailboxPressure, PriorityQueue, SenderPace
 from zmesh.errors import PeerLost
 from zmesh.interfaces import HandledElsewhere
+from zmesh.messaging.failures import AgentFailures
 from zmesh.messaging.handlers import (
     CANCELLED,
     NOT_RESUMABLE,
@@ -97,8 +98,9 @@ class Mailbox:
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
         self._answers = ResponseSender(agent_id, lambda: self._waiting + len(self.backlog), most_bytes)
+        self.failures = AgentFailures(clock, losses.wall_ms)
         self._failures = FailureReporter(
-            agent_id, self._answers, statistics, losses, tracing, is_resumable=is_resumable(handler)
+            agent_id, self._answers, statistics, losses, tracing, self.failures, is_resumable=is_resumable(handler)
         )
         self.backlog: Backlog = Backlog(agent_id, terms, self._failures)
         self._readings = ReadMessages(self.reply, self._answers.failure)
@@ -337,8 +339,9 @@ class Mailbox:
         """Mark requests that were given up. Those that wait here are dropped when their turn comes."""
         for batch in self.backlog:
             if batch.answers_to is outbox:
-                batch.cancel(numbers)
-        self._unanswered.cancel(outbox, numbers)
+                self.failures.given_up(batch.deadline, batch.cancel(numbers))
+        for message in self._unanswered.cancel(outbox, numbers):
+            self.failures.given_up(message._deadline)
 
     def response_options_of(self, outbox: Outbox, number: int) -> ResponseOptions | None:
         """The options of a request that waits here, or was read but not answered; None for any other."""
@@ -479,12 +482,13 @@ class Batch(msgspec.Struct, gc=False):
     is_of_link: bool = False  # its credit is that of a link, which all agents of this node share
     lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
 
-    def cancel(self, numbers: dict[int, None]) -> None:
-        """Mark the requests of this batch that are among ``numbers`` as cancelled."""
+    def cancel(self, numbers: dict[int, None]) -> int:
+        """Mark the requests of this batch that are among ``numbers`` as cancelled. Returns how many of them wait."""
         own = range(self.first, self.end)
         fewer, others = (own, numbers) if len(own) < len(numbers) else (numbers, own)
         if mine := [number for number in fewer if number in others]:
             self.cancelled = (self.cancelled or {}) | dict.fromkeys(mine)
+        return sum(number >= self.end - self.left for number in mine)
 
     def response_options_of(self, number: int) -> ResponseOptions:
         if self.response_options is None:
@@ -784,12 +788,14 @@ class FailureReporter:
         statistics: Counters,
         losses: Losses,
         tracing: Tracing,
+        failures: AgentFailures,
         *,
         is_resumable: bool,
     ) -> None:
         """``is_resumable``: whether the agent's handler can begin a stream at an offset."""
         self._agent_id = agent_id
         self._is_resumable = is_resumable
+        self._failures = failures
         self._answers = answers
         self._statistics = statistics
         self._losses = losses
@@ -801,7 +807,9 @@ class FailureReporter:
             self._tracing.failed(error)
         if isinstance(error, PeerLost) and batch.answers_to is not None and batch.answers_to.closed is not None:
             logger.info("agent %d: the requester of a stream is gone: %s", self._agent_id, error)
-        elif isinstance(error, HandledElsewhere):
+            return
+        self._failures.raised(*describe_error(error))
+        if isinstance(error, HandledElsewhere):
             logger.warning("agent %d: the handler of %s has failed: %s", self._agent_id, for_log(message), error)
         else:
             logger.error("agent %d: the handler of %s raised", self._agent_id, for_log(message), exc_info=error)
@@ -819,6 +827,7 @@ class FailureReporter:
         self._statistics.handlers_cancelled += 1
         if batch.answers_to is None:
             self._lose(LossCause.AGENT_CLOSED, [message], "its node left the mesh while its handler was at work")
+        self._failures.given_up(message._deadline)
         self._refuse_request(message, batch.answers_to, REFUSED if work.is_refused else CANCELLED, work.reason)
 
     def admitted(self, batch: Batch, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
@@ -829,6 +838,7 @@ class FailureReporter:
         """Whether to handle this request. If not, note the loss and tell the requester why."""
         deadline = message._deadline = batch.deadline
         if deadline is not None and now > deadline:
+            self._failures.given_up(deadline, int(batch.is_wanted(message)))  # else it was counted when it was given up
             self._lose(LossCause.EXPIRED, [message], "its deadline passed in its agent's mailbox")
             return False
         if batch.response_options is not None:
@@ -846,7 +856,10 @@ class FailureReporter:
         """Drop a batch whose ttl has run out. Returns how many messages it had."""
         left, batch.left = batch.left, 0
         if left:
-            self._lose(LossCause.EXPIRED, list(batch.messages), "its ttl ran out in its agent's mailbox")
+            messages = list(batch.messages)
+            if batch.answers_to is not None:
+                self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
+            self._lose(LossCause.EXPIRED, messages, "its ttl ran out in its agent's mailbox")
         return left
 
     def in_time(

@@ -1,17 +1,19 @@
-"""The activity and the losses of all nodes: each node reports its own to the others on request."""
+"""The activity, the problems and the losses of all nodes: each node reports its own to the others on request."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from heapq import nlargest
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from zmesh.core.life import Loss, LossCause
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout, UsageError
+from zmesh.incidents import Incident
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
 from zmesh.messaging.link import Link
@@ -19,11 +21,23 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
 from zmesh.statistics import Durations, NodeActivity, Statistics
-from zmesh.wire.data import MAX_REPORTED, ActivityReport, AskActivity, AskLosses, LossReport, ReportedLoss
+from zmesh.wire.data import (
+    MAX_DETAIL_CHARS,
+    MAX_REPORTED,
+    ActivityReport,
+    AskActivity,
+    AskLosses,
+    LossReport,
+    ReportedLoss,
+    encodable,
+)
 from zmesh.wire.limits import INLINE_BYTES
 
 MICROSECONDS: Final = 1_000_000
 REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
+WITHHELD: Final = "the policy does not let this node 'administer': type 'zmesh doctor' on that machine for the details"
+
+T = TypeVar("T")
 
 
 class MeshActivity:
@@ -35,8 +49,10 @@ class MeshActivity:
         registry: Registry,
         link_to: Callable[[str], Link],
         statistics: Callable[[], Statistics],
+        problems: Callable[[], list[Incident]],
     ) -> None:
-        """``statistics`` returns those of this node."""
+        """``statistics`` and ``problems`` return those of this node."""
+        self._problems = problems
         self._own = plane.runtime.node_id
         self._links, self._mailboxes = plane.links, plane.mailboxes
         self._registry, self._link_to, self._statistics = registry, link_to, statistics
@@ -49,8 +65,15 @@ class MeshActivity:
     async def of(self, node_id: str, timeout_s: float) -> NodeActivity:
         """See ``AgentNetwork.activity``."""
         if node_id == self._own:
-            own = self._statistics(), self._sent_to(), self._agents()
-            return NodeActivity(node_id=node_id, statistics=own[0], sent_to=own[1], agents=own[2])
+            return NodeActivity(
+                node_id=node_id,
+                statistics=self._statistics(),
+                sent_to=self._sent_to(),
+                agents=self._agents(),
+                problems=self._problems(),
+                failures=self._failures(),
+                errors=self._errors(),
+            )
         if node_id not in self._registry.names():
             raise PeerLost(f"node {node_id} is not in the mesh")
         if not self._registry._tells_activity(node_id):
@@ -61,7 +84,13 @@ class MeshActivity:
         except TimeoutError:
             raise RequestTimeout(f"node {node_id} did not answer within {timeout_s:g} s") from None
         return NodeActivity(
-            node_id=node_id, statistics=read_report(report), sent_to=report.sent_to, agents=report.agents
+            node_id=node_id,
+            statistics=read_report(report),
+            sent_to=report.sent_to,
+            agents=report.agents,
+            problems=None if report.problems is None else [_read_problem(*each) for each in report.problems],
+            failures=report.failures,
+            errors=report.errors,
         )
 
     def _asked(self, outbox: Outbox, note: AskActivity) -> None:
@@ -72,8 +101,26 @@ class MeshActivity:
                 durations[name] = round(value.total_s * MICROSECONDS), list(value.counts)
             else:
                 numbers[name] = int(value)
+        report = ActivityReport(note.ticket, numbers, durations, self._sent_to(), self._agents(), [], self._failures())
         if outbox.closed is None:
-            outbox.append_note(ActivityReport(note.ticket, numbers, durations, self._sent_to(), self._agents()))
+            outbox.append_note(self._with_trouble(report, outbox.origin.node_id))
+
+    def _with_trouble(self, report: ActivityReport, asker: str) -> ActivityReport:
+        """Add problems and errors, as many as fit. Their texts are for those who administer the mesh."""
+        # Not ``may``, which counts a refusal: a live page asks each second.
+        may_read = self._runtime.access.may_some(asker, Act.ADMINISTER)
+        problems = [
+            (each.kind, each.at_ms, _detail(each.source), _detail(each.reason))
+            if may_read
+            else (each.kind, each.at_ms, "", "")
+            for each in _every_kind_first(self._problems())
+        ]
+        told = _fitting(problems, _room_in(report))
+        if may_read and 0 < len(told) < len(problems):
+            more = f"... and {len(problems) - len(told):,} more problems: type 'zmesh doctor' on that machine"
+            told[-1] = (*told[-1][:3], f"{told[-1][3][: MAX_DETAIL_CHARS - len(more)]}{more}")
+        report = replace(report, problems=told)
+        return replace(report, errors=_fitting(self._errors(), _room_in(report))) if may_read else report
 
     async def losses(self, timeout_s: float) -> list[Loss]:
         """See ``AgentNetwork.all_losses``."""
@@ -96,13 +143,8 @@ class MeshActivity:
     def _asked_for_losses(self, outbox: Outbox, note: AskLosses) -> None:
         told: list[ReportedLoss] = []
         if self._runtime.access.may(outbox.origin.node_id, Act.ADMINISTER):
-            room = REPORT_BYTES
-            for loss in reversed(self._runtime.losses.ledger.losses()[-MAX_REPORTED:]):
-                each = ReportedLoss(*astuple(loss))
-                room -= len(msgspec.msgpack.encode(each))
-                if room < 0:
-                    break
-                told.append(each)
+            losses = reversed(self._runtime.losses.ledger.losses()[-MAX_REPORTED:])
+            told = _fitting((ReportedLoss(*astuple(loss)) for loss in losses), REPORT_BYTES)
         if outbox.closed is None:
             outbox.append_note(LossReport(note.ticket, told))
 
@@ -113,6 +155,56 @@ class MeshActivity:
     def _agents(self) -> dict[int, tuple[int, int]]:
         busiest = nlargest(MAX_REPORTED, self._mailboxes.items(), key=lambda each: each[1].delivered)
         return {agent_id: (mailbox.delivered, mailbox.queued + mailbox.running) for agent_id, mailbox in busiest}
+
+    def _failures(self) -> dict[int, int]:
+        """Of the agents that have failed last."""
+        failed = [(agent_id, each.failures) for agent_id, each in self._mailboxes.items() if each.failures.count]
+        latest = nlargest(MAX_REPORTED, failed, key=lambda each: max(each[1].errors.values()))
+        return {agent_id: failures.count for agent_id, failures in latest}
+
+    def _errors(self) -> list[tuple[int, int, str]]:
+        errors = [
+            (agent_id, at_ms, text)
+            for agent_id, mailbox in self._mailboxes.items()
+            for text, at_ms in reversed(mailbox.failures.errors.items())
+        ]
+        return nlargest(MAX_REPORTED, errors, key=lambda error: error[1])
+
+
+def _detail(text: str) -> str:
+    return encodable(text)[:MAX_DETAIL_CHARS]
+
+
+def _room_in(report: ActivityReport) -> int:
+    """The bytes that are left, less those for saying that problems were left out."""
+    return REPORT_BYTES - len(msgspec.msgpack.encode(report)) - 100
+
+
+def _fitting(items: Iterable[T], room: int) -> list[T]:
+    """The first items, as many as a report has room for."""
+    told: list[T] = []
+    for item in items:
+        room -= len(msgspec.msgpack.encode(item))
+        if room < 0 or len(told) == MAX_REPORTED:
+            break
+        told.append(item)
+    return told
+
+
+def _every_kind_first(problems: list[Incident]) -> list[Incident]:
+    """The first problem of each kind, then the second of each: a flood of one kind hides no other."""
+    seen: Counter[str] = Counter()
+
+    def turn(problem: Incident) -> int:
+        seen[problem.kind] += 1
+        return seen[problem.kind]
+
+    return sorted(problems, key=turn)
+
+
+def _read_problem(kind: str, at_ms: int, source: str, reason: str) -> Incident:
+    reason = reason or f"{kind.replace('_', ' ')}; {WITHHELD}"
+    return Incident(kind=kind, reason=reason, source=source, count=1, at_ms=at_ms, is_lasting=True)
 
 
 def read_report(report: ActivityReport) -> Statistics:

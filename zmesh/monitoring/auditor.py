@@ -280,15 +280,16 @@ class Auditor:
             logger.warning("the audit log: %s", reason or "it is written again")  # the loop is closed
 
     def _take_trouble(self, reason: str) -> None:
-        access = self._runtime.access
+        access, incidents, own = self._runtime.access, self._runtime.incidents, self._runtime.node_id
         access.note_audit(is_written=not reason)
         if reason:
             what = "until then the policy lets no message in" if access.is_suspended else "the node goes on"
             reason = f"the audit log cannot be written, and is tried again each second; {what}: {reason}"
-            kind = IncidentKind.AUDIT_FAILED
+            incidents.begin(IncidentKind.AUDIT_FAILED, source=own, reason=reason)
         else:
-            kind, reason = IncidentKind.AUDIT_RESTORED, "the audit log is written again"
-        self._runtime.incidents.report(kind, source=self._runtime.node_id, reason=reason, always=True)
+            incidents.end(IncidentKind.AUDIT_FAILED, source=own)
+            reason = "the audit log is written again"
+            incidents.report(IncidentKind.AUDIT_RESTORED, source=own, reason=reason, always=True)
 
     # -- countersignatures ---------------------------------------------------------------------------------------------
 

@@ -41,7 +41,7 @@ from zmesh.core.membership.messages import (
     contact_of,
 )
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
-from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import (
     ControlAddress,
     ControlNotice,
@@ -805,6 +805,9 @@ class OpenSimulatedPlanes:
         self.control = SimulatedControl(self.process)
         self.is_serving = False  # the control plane
         self.is_open = True
+
+    def problems(self) -> list[Incident]:
+        return self.process.incidents.problems()
 
     def policy(self) -> PolicyOrder | None:
         return self.process.rulings.policy()

@@ -364,9 +364,10 @@ class UnixListener:
             is_taken = error.errno == errno.EADDRINUSE
             why = "another process has taken its name" if is_taken else error.strerror
             reason = f"nodes of this machine reach this one over TCP, because its Unix socket cannot be opened: {why}"
-            self._connections.incidents.report(IncidentKind.NO_UNIX_SOCKET, source="this node", reason=reason)
+            self._connections.incidents.begin(IncidentKind.NO_UNIX_SOCKET, source="this node", reason=reason)
             self._again = self._loop.call_later(LISTEN_AGAIN_S, self.start)
             return
+        self._connections.incidents.end(IncidentKind.NO_UNIX_SOCKET, source="this node")
         self._listener = listener
         direct_descriptors.add(listener.fileno())
         self._listen_on()

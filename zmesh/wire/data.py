@@ -478,6 +478,10 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     sent_to: Annotated[dict[_NodeName, _Number], Meta(max_length=MAX_REPORTED)]  # records since the session began
     # For each agent: the messages received, and how many of them are waiting or being handled.
     agents: Annotated[dict[_AgentId, tuple[_Number, _Number]], Meta(max_length=MAX_REPORTED)] = {}
+    # Lasting faults: kind, since when, source and reason. None from a node that does not know them.
+    problems: Annotated[list[tuple[_Word, _Timestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None = None
+    failures: Annotated[dict[_AgentId, _Number], Meta(max_length=MAX_REPORTED)] = {}
+    errors: Annotated[list[tuple[_AgentId, _Timestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
 
 
 MAX_TOLD: Final = 1024  # memberships in one note
