@@ -92,6 +92,7 @@ class IncidentKind(enum.StrEnum):
     INBOX_FULL = "inbox_full"  # received durable messages have reached their limit of bytes
     JOURNAL_FAILED = "journal_failed"  # the file with durable messages cannot be used
     MESSAGES_ELSEWHERE = "messages_elsewhere"  # durable messages wait in the journal of a node that does not run
+    MESSAGES_WAITING = "messages_waiting"  # durable messages wait for an agent that is not there
     WORK_FAILED = "work_failed"  # a singleton or periodic work has raised an error
     WORK_GOES_ON = "work_goes_on"  # work was cancelled and does not end, so it may be done twice
     SLOW_LEASE = "slow_lease"  # the strong store renews leases slowly, so a take-over of work would take longer
