@@ -170,6 +170,7 @@ function show(next) {
   alarm(cut(next));
   remember(next);
   showSummary(next);
+  showProblems(next);
   showTotals();
   if (isFirst || !next.nodes.some((node) => node.info.node_id === chosen)) chosen = next.node_id;
   drawMap(next);
@@ -181,6 +182,7 @@ function show(next) {
 function showTables() {
   if (opened === "nodes") showNodes(view);
   if (opened === "agents" || opened === "ask") showAgents(view);
+  if (opened === "trouble") showFailures(view);
 }
 
 /** What to tell of a mesh that is cut in parts. */
@@ -219,17 +221,73 @@ const WORDS = {
   disconnected: "gone",
   maintenance: "in maintenance",
   left: "left",
+  troubled: "in trouble",
 };
 const TROUBLE = ["inactive", "disconnected", "maintenance"];
 
 /** A node that has said goodbye is no trouble. */
 const stateOf = (info) => (info.has_left ? "left" : info.status);
 
-function showSummary({ mesh, node_id, nodes, agent_count }) {
+/** Its state, or "troubled" for an active node that has problems or does not answer. */
+function healthOf({ info, problems, is_unanswered: isUnanswered }) {
+  return stateOf(info) === "active" && (isUnanswered || problems?.length) ? "troubled" : stateOf(info);
+}
+
+const UNANSWERED =
+  "It sends heartbeats, but does not answer: its event loop is blocked, or messages to or from it do not get through.";
+
+/** The problems of all nodes. One that several nodes have in the same words is listed once. */
+function problemsOf({ nodes, agents }) {
+  const found = new Map();
+  const add = (node, key, since, words) => {
+    const problem = found.get(key) ?? { nodes: new Set(), since, words };
+    problem.nodes.add(node);
+    found.set(key, problem);
+  };
+  for (const { info, problems, is_unanswered: isUnanswered } of nodes) {
+    const name = info.node_id;
+    if (isUnanswered && info.status !== "inactive") add(name, "unanswered", null, UNANSWERED);
+    for (const { kind, source, reason, at_ms: since } of problems ?? []) {
+      const isIt = (agent) => agent.info.node_id === name && source === `agent ${agent.info.agent_id}`;
+      const [last] = (kind === "agent_failing" && agents.find(isIt)?.errors) || [];
+      const words = source === name || reason.includes(source) ? reason : `${source}: ${reason}`;
+      add(name, `${kind} ${words}`, since, last ? `${words}\n${oneLine(last[1])}` : words);
+    }
+  }
+  return [...found.values()];
+}
+
+const oneLine = (words) => words.replaceAll(/\s+/g, " ");
+
+function showProblems(mesh) {
+  const problems = problemsOf(mesh);
+  $("problems").hidden = !problems.length;
+  fill(
+    $("problems").querySelector("table"),
+    problems.slice(0, MOST_LISTED),
+    (each) => problems.indexOf(each), // its words change while it lasts
+    [text((each) => [...each.nodes].join(", ")), text((each) => known(each.since, moment)), text((each) => each.words)],
+    "",
+  );
+}
+
+/** "All well" is said only if every node was asked, has answered, and has no problem. */
+function showSummary(seen) {
+  const { mesh, node_id, nodes, agents, agent_count, status } = seen;
   const there = nodes.filter(({ info }) => stateOf(info) !== "left");
-  const counts = TROUBLE.map((state) => [there.filter(({ info }) => stateOf(info) === state).length, WORDS[state]])
+  const active = new Map(there.filter(({ info }) => info.status === "active").map((node) => [node.info.node_id, node]));
+  const problems = problemsOf(seen).length;
+  const unwell = agents.filter(({ info }) => info.status === "inactive" && active.has(info.node_id)).length;
+  const unchecked = [...active.values()].filter((node) => !node.problems && !node.is_unanswered).length;
+  const counts = [
+    ...TROUBLE.map((state) => [there.filter(({ info }) => stateOf(info) === state).length, WORDS[state]]),
+    [problems, problems === 1 ? "problem" : "problems"],
+    [unwell, `${unwell === 1 ? "agent fails its" : "agents fail their"} health check`],
+    [unchecked, "not checked"],
+  ]
     .filter(([count]) => count)
     .map(([count, word]) => `${count} ${word}`);
+  if (status.has_majority === false) counts.push("no strong store");
   write($("mesh"), mesh === "default" ? "zmesh" : `zmesh: ${mesh}`);
   const standing = counts.length ? counts.join(", ") : "all well";
   write(
@@ -252,7 +310,7 @@ function showTotals() {
 
 const MOST_DRAWN = 100; // nodes
 const MOST_FLOWS = 20; // moving lines
-const SIGNS = { inactive: "?", disconnected: "×", maintenance: "–", left: "" };
+const SIGNS = { inactive: "?", disconnected: "×", maintenance: "–", left: "", troubled: "!" };
 let chosen = "";
 const drawn = { nodes: new Map(), ways: new Map() };
 
@@ -283,7 +341,7 @@ const cutOff = (name, room) => (name.length * 8 > room ? `${name.slice(0, Math.f
 
 function mostInteresting(nodes) {
   if (nodes.length <= MOST_DRAWN) return nodes;
-  const weight = ({ info, rates }) => (TROUBLE.includes(stateOf(info)) ? Infinity : (rates?.handled ?? -1));
+  const weight = (node) => (["active", "left"].includes(healthOf(node)) ? (node.rates?.handled ?? -1) : Infinity);
   return nodes.toSorted((one, other) => weight(other) - weight(one)).slice(0, MOST_DRAWN);
 }
 
@@ -359,9 +417,10 @@ function newNode({ info }) {
   return group;
 }
 
-function drawNode(group, { info, rates }, { x, y, radius, room, inRows }, agents) {
+function drawNode(group, node, { x, y, radius, room, inRows }, agents) {
+  const { info, rates } = node;
   const [halo, satellites, ring, sign, name, rate] = group.children;
-  const state = stateOf(info);
+  const state = healthOf(node);
   const pace = rates ? `, ${amount(rates.handled)} messages a second, ${amount(rates.waiting)} waiting` : "";
   set(group, {
     transform: `translate(${x} ${y})`,
@@ -379,7 +438,8 @@ function drawNode(group, { info, rates }, { x, y, radius, room, inRows }, agents
   const dots = agents.slice(0, 12).map((agent, number) => {
     const turn = (number - (Math.min(agents.length, 12) - 1) / 2) * 0.42 - Math.PI / 2;
     const place = { cx: Math.cos(turn) * (radius + 8), cy: Math.sin(turn) * (radius + 8), r: 3.2 };
-    return element("svg:circle", { class: agent.waiting ? "agent busy" : "agent", ...place });
+    const look = agent.is_failing ? "agent failing" : agent.waiting ? "agent busy" : "agent";
+    return element("svg:circle", { class: look, ...place });
   });
   satellites.replaceChildren(...(inRows ? [] : dots));
 }
@@ -437,7 +497,7 @@ function showDetail({ nodes, agents, traffic }) {
   const sum = (side) => traffic.filter((way) => way[side] === chosen).reduce((total, way) => total + way[2], 0);
   const names = agents.filter((agent) => agent.info.node_id === chosen).map((agent) => nameOf(agent.info));
   const facts = {
-    State: WORDS[stateOf(info)],
+    State: WORDS[healthOf(node)],
     Agents:
       names.length > 6 ? `${names.slice(0, 6).join(", ")} and ${names.length - 6} more` : names.join(", ") || "none",
     Address: info.is_self
@@ -532,7 +592,7 @@ const NODE_COLUMNS = [
     ({ info }) => choosing(info.node_id),
     "name",
   ),
-  badge(({ info }) => [stateOf(info), WORDS[stateOf(info)]]),
+  badge((node) => [healthOf(node), WORDS[healthOf(node)]]),
   text(({ info }) => info.zone || "–"),
   text(({ rates }) => known(rates?.handled)),
   spark,
@@ -547,11 +607,13 @@ const AGENT_COLUMNS = [
   text(({ info }) => info.capabilities.join(", ") || "–"),
   text(({ info }) => info.agent_id),
   text(({ info }) => info.node_id),
-  badge(({ info, breaker }) =>
-    breaker === "closed" ? [info.status, WORDS[info.status]] : ["inactive", "passed over"],
-  ),
+  badge(({ info, breaker, is_failing: isFailing }) => {
+    if (isFailing) return ["troubled", "failing"];
+    return breaker === "closed" ? [info.status, WORDS[info.status]] : ["inactive", "passed over"];
+  }),
   text(({ handled }) => known(handled)),
   text(({ waiting }) => known(waiting)),
+  text(({ failures }) => known(failures)),
   text(({ info }) =>
     Object.entries(info.metadata)
       .map(([name, value]) => `${name}: ${value}`)
@@ -596,6 +658,23 @@ function showAgents({ agents, agent_count }) {
   ) {
     offered.replaceChildren(...names.map((name) => element("option", { value: name })));
   }
+}
+
+function showFailures({ agents }) {
+  const lastAt = (agent) => agent.errors[0]?.[0] ?? 0;
+  const failing = agents.filter((agent) => agent.failures).sort((one, other) => lastAt(other) - lastAt(one));
+  fill(
+    $("failures"),
+    failing.slice(0, MOST_LISTED),
+    ({ info }) => `${info.agent_id} ${info.node_id}`,
+    [
+      text(({ info }) => `${nameOf(info)} on ${info.node_id}`),
+      text(({ failures }) => amount(failures)),
+      text(({ failed }) => known(failed, (rate) => `${amount(rate)}/s`)),
+      text(({ errors }) => errors.map(([at, words]) => `${moment(at)}: ${oneLine(words)}`).join("\n") || "–"),
+    ],
+    "No agent reports a failure.",
+  );
 }
 
 $("agent-filter").addEventListener("input", () => view && showAgents(view));
@@ -738,7 +817,7 @@ async function loadLeaders() {
     [
       text((each) => each.name),
       text((each) => each.kind),
-      text((each) => decoded(each.value) || "–"),
+      text((each) => each.node_id || decoded(each.value) || "–"),
       text((each) => amount(each.waiting)),
     ],
     "There are no leaders, and no lock is held.",
