@@ -95,6 +95,9 @@ class IncidentKind(enum.StrEnum):
     MESSAGES_WAITING = "messages_waiting"  # durable messages wait for an agent that is not there
     WORK_FAILED = "work_failed"  # a singleton or periodic work has raised an error
     WORK_GOES_ON = "work_goes_on"  # work was cancelled and does not end, so it may be done twice
+    WORK_PUT_OFF = "work_put_off"  # processes have ended during a singleton or a periodic run, so it waits for a while
+    WORK_WAITS = "work_waits"  # a singleton or periodic work cannot run, because the strong store cannot be used
+    RUN_OVERDUE = "run_overdue"  # a run of periodic work has not ended, and the next one is left out
     SLOW_LEASE = "slow_lease"  # the strong store renews leases slowly, so a take-over of work would take longer
     INTERVAL_DIFFERS = "interval_differs"  # two nodes offer periodic work of one name at different intervals
     SHARED_WORK_NAME = "shared_work_name"  # two nodes offer periodic work of one name from different files

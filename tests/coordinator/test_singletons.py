@@ -7,7 +7,8 @@ import pytest
 
 import zmesh
 from tests.testing.directed import directed
-from zmesh.coordinator.singletons import TRUST_S, parse_interval, trust_s_of, with_term
+from zmesh.coordinator.periodic import parse_interval
+from zmesh.coordinator.singletons import TRUST_S, trust_s_of, with_term
 
 pytestmark = pytest.mark.computes
 
@@ -396,6 +397,145 @@ async def test_a_clock_that_is_set_back_delays_no_run(mesh):
     await hub.call(hub.coordinator.every, 1.0, runs.run)
     await runs.are_at(1.0, 2.0)
     assert hub.incidents("runs_left_out") == []
+
+
+# -- work that blocks, hangs or ends its process -----------------------------------------------------------------------
+
+
+def problems(node, kind):
+    return [each.reason for each in node.network.problems() if each.kind == kind]
+
+
+def block(node, for_s):
+    """Let the present step of the node's event loop take so long."""
+    node.host.clock.reached(node.host.now + for_s)
+    node.host.spend(for_s)
+
+
+async def offer(node, kind, function, **options):
+    if kind == "singleton":
+        return await node.call(node.coordinator.singleton, "job", function, **options)
+    return await node.call(node.coordinator.every, 1.0, function, name="job", **options)
+
+
+@pytest.mark.parametrize("kind", ["singleton", "every"])
+@directed
+async def test_work_that_ends_its_process_is_put_off_and_named(mesh, kind):
+    await hub_of(mesh)
+    node, begun = await mesh.node("first"), []
+
+    async def hang():
+        begun.append(mesh.now)
+        await asyncio.Event().wait()
+
+    for count in range(1, 4):
+        await offer(node, kind, hang)
+        await mesh.until(lambda count=count: len(begun) == count, 5.0)
+        await node.start()
+    await offer(node, kind, hang)
+    await asyncio.sleep(4.0)
+    assert [later - earlier < 3.0 for earlier, later in pairwise(begun)] == [True, False]
+    (reason,) = problems(node, "work_put_off")
+    assert "job is put off" in reason
+    assert "3 attempts in a row" in reason
+    assert len(node.incidents("runs_left_out")) == (kind == "every")
+
+
+@pytest.mark.parametrize("kind", ["singleton", "every"])
+@directed
+async def test_drains_and_cuts_do_not_count_against_work(mesh, kind):
+    await hub_of(mesh)
+    node, begun = await mesh.node("first"), []
+
+    async def hang():
+        begun.append(mesh.now)
+        await asyncio.Event().wait()
+
+    held = await offer(node, kind, hang)
+    await mesh.until(lambda: begun, 2.0)
+    with mesh.partition("first"):
+        await mesh.until(lambda: not held.is_running, 5.0)
+    for count in (2, 3):
+        await mesh.until(lambda count=count: len(begun) == count, 5.0)
+        await node.leave()
+        await node.start()
+        await offer(node, kind, hang)
+    await mesh.until(lambda: len(begun) == 4, 2.0)
+    assert node.incidents("work_put_off") == []
+
+
+@pytest.mark.parametrize("kind", ["singleton", "every"])
+@directed
+async def test_work_that_has_ended_is_done_although_it_blocked_beyond_its_lease(mesh, kind):
+    hub, begun = await hub_of(mesh), []
+
+    def back_up():
+        begun.append(mesh.now)
+        block(hub, 0.0 if begun[1:] else 2.2)
+
+    await offer(hub, kind, back_up, ttl_s=2.0)
+    await mesh.until(lambda: begun, 2.0)
+    await asyncio.sleep(0.75)
+    assert len(begun) == 1
+
+
+@directed
+async def test_work_that_blocks_beyond_its_lease_and_never_ends_is_put_off(mesh):
+    hub = await hub_of(mesh)
+
+    async def compute():
+        block(hub, 1.5)
+        await asyncio.sleep(1.0)
+
+    await offer(hub, "singleton", compute, ttl_s=1.0)
+    await mesh.until(lambda: problems(hub, "work_put_off"), 5.0)
+
+
+@directed
+async def test_the_next_node_waits_for_a_run_that_blocks_its_node_and_says_so(mesh):
+    hub, first = await hub_of(mesh, timings=TRUSTING), await mesh.node("first", timings=TRUSTING)
+    runs = Runs(mesh, 0.5)
+    for node in (first, hub):
+        await node.call(node.coordinator.every, 8.0, runs.run, ttl_s=1.0)
+    await mesh.until(lambda: runs, 9.0)
+    with mesh.paused("first"):
+        await mesh.until(lambda: problems(hub, "work_goes_on"), 6.0)
+        assert "run has outlasted its lease on first" in problems(hub, "work_goes_on")[0]
+        assert len(runs) == 1
+    await mesh.until(lambda: not problems(hub, "work_goes_on"), 3.0)
+
+
+@directed
+async def test_a_run_that_hangs_is_a_problem_until_it_ends(mesh):
+    hub = await hub_of(mesh)
+    runs = Runs(mesh, 1.0)
+    await hub.call(hub.coordinator.every, 0.5, runs.run)
+    await mesh.until(lambda: problems(hub, "run_overdue"), 1.2)
+    await mesh.until(lambda: not problems(hub, "run_overdue"), 1.0)
+
+
+@directed
+async def test_a_run_that_awaits_a_cancelled_task_has_failed_and_is_not_repeated(mesh):
+    hub = await hub_of(mesh)
+    runs = Runs(mesh)
+
+    async def fail():
+        await runs.run()
+        raise asyncio.CancelledError
+
+    await hub.call(hub.coordinator.every, 0.4, fail)
+    await runs.are_at(0.4, 0.8)
+    assert "CancelledError" in problems(hub, "work_failed")[0]
+
+
+@directed
+async def test_work_says_that_it_waits_for_the_store_and_whom_to_start(mesh):
+    hub, first = await hub_of(mesh), await mesh.node("first")
+    await Work(mesh).offer(first)
+    mesh.kill("hub")
+    await mesh.until(lambda: any("hub" in reason for reason in problems(first, "work_waits")), 6.0)
+    await hub.start()
+    await mesh.until(lambda: not problems(first, "work_waits"), 6.0)
 
 
 def test_intervals_are_seconds_or_have_a_unit():

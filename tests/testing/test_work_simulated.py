@@ -16,12 +16,14 @@ from tests.subjects.work import KeyedSubject, WorkSubject
 from tests.testing.directed import directed
 from zmesh import AgentMessage, AgentNetwork, NetworkConfig, NetworkError
 from zmesh.config import PLAIN_SETTINGS, PresetName
-from zmesh.coordinator import keyed, singletons
+from zmesh.coordinator import keyed, periodic, singletons
+from zmesh.coordinator.attempts import Attempts
 from zmesh.coordinator.keyed import KeyedAgents
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.singletons import TRUST_S, Singleton
 from zmesh.core.strong import HeldLease
 from zmesh.incidents import IncidentLog
+from zmesh.process.tasks import Tasks
 from zmesh.state.strong.guard import StrongGuard
 from zmesh.state.strong.store import Lock
 from zmesh.testing import LivenessFailure, Place, Simulation, between, direct, draw_scenario, run_trial
@@ -53,7 +55,10 @@ async def offer_singleton(
 ) -> Singleton:
     """Offer the work as a singleton."""
     store = node_of(network).shared.strong.client
-    one = Singleton("w", lambda _term: work(), store, network.node_id, TTL_S, TRUST_S, is_gone, IncidentLog(print))
+    incidents = IncidentLog(print)
+    attempts = Attempts("w", store, network.node_id, lambda _process: False, lambda: 0, incidents)
+    duty = singletons.Continuous(lambda _term: work(), store, attempts, incidents)
+    one = Singleton("w", duty, store, network.node_id, TTL_S, TRUST_S, is_gone, incidents, Tasks(incidents))
     one.begin()
     return one
 
@@ -310,7 +315,7 @@ async def test_other_work_of_the_same_name_is_not_reported_once_it_is_stopped(me
     await asyncio.sleep(2.0)
     offer = await b.call(b.coordinator.every, 2, report)
     await b.call(offer.stop)
-    await asyncio.sleep(2 * singletons.COMPARE_AFTER_S)
+    await asyncio.sleep(2 * periodic.COMPARE_AFTER_S)
     assert b.incidents("interval_differs") == []
 
 

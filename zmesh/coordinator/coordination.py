@@ -12,24 +12,18 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.coordinator.attempts import Attempts, Work
 from zmesh.coordinator.keyed import IDLE_S, Factory, KeyedAgents
 from zmesh.coordinator.partitions import REVIEW_S, Partitions
-from zmesh.coordinator.singletons import (
-    QUEUE,
-    Periodic,
-    Singleton,
-    Work,
-    node_of,
-    parse_interval,
-    trust_s_of,
-    with_term,
-)
+from zmesh.coordinator.periodic import Periodic, parse_interval
+from zmesh.coordinator.singletons import QUEUE, Continuous, Duty, Singleton, node_of, trust_s_of, with_term
 from zmesh.errors import NotJoined, UsageError
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.model import MeshStatus, check_timeout
 from zmesh.process.loop import LoopThread
+from zmesh.process.tasks import Tasks
 from zmesh.registry.registry import Registry, RegistryEventKind
 from zmesh.security.access import KEYED
 from zmesh.security.policy.rules import Act
@@ -138,11 +132,13 @@ class Coordination:
 
         On a node that is cut off, the work pauses, and is cancelled before another node starts it. A node whose event
         loop is blocked keeps its work for ``ttl_s``. Work that raises an exception is started again, on another node if
-        one offers it. Work that returns is not started again until its node is gone.
+        one offers it. Work that returns is not started again until its node is gone. Work that keeps ending its
+        process is put off for longer each time.
 
         Returns when this node does the work or waits for its turn. Raises ``UsageError``, ``Refused``, ``NotJoined``.
         """
-        return await self._offer(name, with_term(work), ttl_s)
+        duty = Continuous(with_term(work), self._store, self._attempts_at(name), self._incidents)
+        return await self._offer(name, duty, ttl_s)
 
     async def every(
         self, interval: float | str, function: Work, *, name: str | None = None, ttl_s: float = TTL_S
@@ -150,8 +146,9 @@ class Coordination:
         """Run a function at each interval, such as "10m", on one of the nodes that call this.
 
         The first run is one interval after the first call in the mesh. If a node fails during a run, the next one
-        repeats it. Two runs never overlap. Runs that are missed, because a run took longer than the interval or no node
-        was up, are skipped and reported.
+        repeats it, up to three attempts. Two runs never overlap, unless one blocks its node beyond both ``ttl_s`` and
+        the interval. Runs that are missed, because a run took longer than the interval or no node was up, are skipped
+        and reported.
 
         ``name`` identifies the work, and must be the same on all nodes. The default is the function's name.
         ``function`` and ``ttl_s`` are as in ``singleton``. Raises ``UsageError``, ``Refused``.
@@ -162,18 +159,23 @@ class Coordination:
         name = getattr(function, "__name__", "") if name is None else name
         if not name or name == "<lambda>":
             raise UsageError(f"{function!r:.80} has no name of its own: pass name=, the same on all nodes")
-        checked_lock_name(name)
-        periodic = Periodic(name, interval_s, work, source, self._store, self._runtime.wall_ms, self._incidents)
-        offer = await self._offer(name, periodic.run, ttl_s)
+        attempts, wall_ms = self._attempts_at(name), self._runtime.wall_ms
+        periodic = Periodic(name, interval_s, work, source, self._store, attempts, wall_ms, self._incidents)
+        offer = await self._offer(name, periodic, ttl_s)
         self._runtime.tasks.spawn(periodic.compare(offer))
         return offer
 
-    async def _offer(self, name: str, work: Work, ttl_s: float) -> Singleton:
+    def _attempts_at(self, name: str) -> Attempts:
+        wall_ms = self._runtime.wall_ms
+        return Attempts(checked_lock_name(name), self._store, self._process, self._is_up, wall_ms, self._incidents)
+
+    async def _offer(self, name: str, duty: Duty, ttl_s: float) -> Singleton:
         self._check_joined()
         if checked_lock_name(name) in self._singletons and self._singletons[name].is_offered:
             raise UsageError(f"this node offers the work {name!r} already: stop() that first, or choose another name")
+        tasks = self._runtime.tasks
         singleton = Singleton(
-            name, work, self._store, self._process, ttl_s, self._trust_s, self._has_ended, self._incidents
+            name, duty, self._store, self._process, ttl_s, self._trust_s, self._has_ended, self._incidents, tasks
         )
         self._follow()
         self._singletons[name] = singleton
@@ -255,7 +257,7 @@ class Coordination:
         if not self._is_following:
             self._is_following = True
             self._links.on_disconnected.append(self._nodes_changed)
-            self._runtime.tasks.spawn(self._follow_nodes())
+            self._runtime.tasks.keep("nodes that do work", self._follow_nodes)
 
     async def _follow_nodes(self) -> None:
         async for event in self._registry.watch():
@@ -281,6 +283,10 @@ class Coordination:
         link = self._links.get(name)
         is_cut = link is not None and link.is_seeking and self._registry._is_suspected(name)
         return is_cut or not self._registry.is_alive(name)
+
+    def _is_up(self, process: str) -> bool:
+        """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
+        return bool(self._registry.incarnation_of(process.partition(" ")[0])) and not self._is_gone(process)
 
     def _has_ended(self, process: str) -> bool:
         """Whether this node may revoke the leases of a process. If it cannot tell yet, it looks again when it can."""
@@ -317,7 +323,7 @@ class Coordination:
     async def leave(self, timeout_s: float) -> None:
         """Hand all work over before the node leaves. Do not wait longer than ``timeout_s`` for work to end."""
         self._has_left = True
-        resting = asyncio.ensure_future(self.rest())
+        resting = Tasks(self._incidents).spawn(self.rest())  # not one of the node's: nothing waits for work that hangs
         await asyncio.wait((resting,), timeout=timeout_s)
         if not resting.done():
             singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]

@@ -1,4 +1,4 @@
-"""Work that one node of the mesh does at a time: ``Coordination.singleton``, and ``every``, which is built on it.
+"""Work that one node of the mesh does at a time: ``Coordination.singleton``, on which ``periodic.py`` is built.
 
 The nodes that offer the work queue for a lock (``zmesh.state.strong.store``). Its holder does the work, so nothing
 moves when a node joins. The lease lasts for some seconds, so that a node whose event loop is blocked keeps it. Waiting
@@ -10,7 +10,7 @@ That may be a mistake, so these rules ensure that two nodes never work at once:
    (``while_held``).
 3. The next holder starts ``trust_s`` after the lease has ended, unless the previous one has reported that it is done.
 
-``trust_s`` grows while renewals are slow (``leases.py``).
+``trust_s`` grows while renewals are slow (``leases.py``). Work that ends its process is put off (``attempts.py``).
 """
 
 from __future__ import annotations
@@ -18,27 +18,26 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import re
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
+from functools import partial
 from itertools import takewhile
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
-import msgspec
-
+from zmesh.coordinator.attempts import Attempts, Work, patiently
 from zmesh.coordinator.leases import LeaseTrust
 from zmesh.core.backoff import Backoff
-from zmesh.core.strong import GRACE, Delete, KeyValue, Put
+from zmesh.core.strong import GRACE, Delete, KeyValue, Put, Txn
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.process.loop import finished
-from zmesh.process.tasks import Tasks
+from zmesh.process.tasks import Tasks, is_cancelled
 from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import (
     ANSWER_S,
+    RELEASE_S,
     Lock,
     StrongStore,
-    StrongValue,
     change,
     checked_lock_name,
     checked_lock_ttl,
@@ -55,13 +54,14 @@ QUEUE: Final = "/queue"
 LOOK_S: Final = 0.1  # between two checks of a lease that was not renewed in time
 # the number of failed checks after which the work is cancelled; a node is declared dead later than that
 PATIENCE: Final = 18
-COMPARE_AFTER_S: Final = 2.0  # by then, the node that does the work has stored its interval
 RETRY_S: Final = 0.5  # after the strong store could not be reached
 REFUSED_RETRY_S: Final = 5.0  # after the policy has refused the work: the next policy may allow it again
 PAUSE: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
+RECOVERED_S: Final = 10.0  # without another failure after that pause, until the work no longer counts as failing
+WELL_S: Final = 600.0  # a singleton that has run for so long is not what ended the processes before
+ENDING_S: Final = 10.0  # for cancelled work, before it is reported
 
 T = TypeVar("T")
-Work = Callable[..., object]
 
 
 def trust_s_of(dead_after_s: float) -> float:
@@ -151,36 +151,99 @@ class LeasedWork(Awaitable[T]):
         return None
 
 
+class Duty(Protocol):
+    """What the holder of a singleton does."""
+
+    async def run(self, term: Lock) -> None:
+        """Do the work for one term."""
+
+    async def settle(self, timeout_s: float) -> None:
+        """Tell the store what became of the last ``run``, with or without the lease. Raises ``NetworkError``."""
+
+
+class Continuous:
+    """The ``Duty`` of a plain singleton: one call of the user's function in each term."""
+
+    def __init__(self, work: Work, store: StrongStore, attempts: Attempts, incidents: IncidentLog) -> None:
+        self._work, self._store, self._attempts = work, store, attempts
+        self._tasks = Tasks(incidents)
+        self._has_returned = False  # and the store does not know yet
+        self._is_done = False  # it returned after it had blocked beyond its lease, so the next term belongs to it
+
+    async def run(self, term: Lock) -> None:
+        attempts = self._attempts
+        if self._is_done:
+            self._is_done = False
+            return
+        await attempts.review()
+        beside = [self._tasks.spawn(attempts.report_hanging())]
+        try:
+            await attempts.wait_for_turn()
+            await patiently(partial(change, self._store, (), attempts.beginning(term), ANSWER_S, term.fence))
+            beside.append(self._tasks.spawn(self._forgive_later()))
+            await attempts.call(self._work, term)
+        except LockLost:
+            if len(beside) > 1:  # it is the user's
+                raise
+            await term.lost()  # this node notices the loss later than the store
+            return
+        finally:
+            for task in beside:
+                task.cancel()
+        if not is_cancelled() and not term.is_lost:
+            self._has_returned, self._is_done = True, attempts.is_at_fault
+            await patiently(partial(self.settle, ANSWER_S))
+
+    async def _forgive_later(self) -> None:
+        await asyncio.sleep(WELL_S)
+        with suppress(NetworkError):  # a refusal ends the term
+            await patiently(partial(self._forgive, ANSWER_S, has_ended=False))
+
+    async def _forgive(self, timeout_s: float, *, has_ended: bool) -> None:
+        if operations := self._attempts.forgiving(has_ended=has_ended):
+            await self._store.transact(Txn((), operations), timeout_s)
+            self._attempts.forgiven(has_ended=has_ended)
+
+    async def settle(self, timeout_s: float) -> None:
+        if self._has_returned:
+            await self._forgive(timeout_s, has_ended=True)
+            self._has_returned = False
+        await self._attempts.settle(timeout_s)
+
+
 class Singleton:
     """Work that this node offers, and that one node of the mesh does at a time."""
 
     def __init__(
         self,
         name: str,
-        work: Work,
+        duty: Duty,
         store: StrongStore,
         own: str,
         ttl_s: float,
         trust_s: float,
         is_gone: Callable[[str], bool],
         incidents: IncidentLog,
+        node_tasks: Tasks,
     ) -> None:
         """``own`` identifies this process. ``is_gone`` says whether the process with an identity counts as dead.
 
-        Raises ``UsageError``.
+        The node ends ``node_tasks`` when it leaves. Raises ``UsageError``.
         """
         self.name = checked_lock_name(name)  # the same on all nodes
         self.is_running = False  # whether this node does the work now
         self.is_offered = True  # until it is stopped
-        self._work, self._store, self._own, self._ttl_s = work, store, own.encode(), checked_lock_ttl(ttl_s)
-        self._trust_s, self._is_gone, self._incidents = trust_s, is_gone, incidents
+        self._duty, self._store, self._own, self._ttl_s = duty, store, own.encode(), checked_lock_ttl(ttl_s)
+        self._trust_s, self._is_gone, self._incidents = min(trust_s, self._ttl_s), is_gone, incidents
         self._queue, self._mark = f"{WORK}{name}{QUEUE}/", f"{WORK}{name}/at-work"
-        self._tasks = Tasks(incidents)
+        self._tasks, self._node_tasks = Tasks(incidents), node_tasks  # a node leaves without waiting for the first
+        self._settling: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._clearing: asyncio.Task[None] | None = None
         self._is_to_clear = False
         self._is_known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pause_s = PAUSE.first_s
+        self._recovering: asyncio.TimerHandle | None = None
 
     async def node(self) -> str | None:
         """The node that does the work, or is about to. Raises ``MinorityPartition``."""
@@ -199,13 +262,35 @@ class Singleton:
         self._task = self._clearing = None
         for task in tasks:
             task.cancel()
+        if self._waits in self._store.on_absence:
+            self._store.on_absence.remove(self._waits)
+        self._waits("")
+        self._recovered()
         if tasks:
             await finished(asyncio.wait(tasks))
+            if self._task is None:
+                self._settling = self._node_tasks.spawn(self._settle_later())
+
+    async def _settle_later(self) -> None:
+        """Tell the store that the work has ended here, if this node was cut off when it did."""
+        with suppress(NetworkError):
+            await patiently(partial(self._duty.settle, ANSWER_S))
 
     def begin(self) -> None:
         """Offer the work, unless it is offered already or was stopped."""
         if self._task is None and self.is_offered:
-            self._task = asyncio.get_running_loop().create_task(self._compete(), name=f"zmesh work {self.name}")
+            if self._settling is not None:
+                self._settling.cancel()
+            self._task = self._tasks.keep(f"work {self.name}", self._compete)
+            self._store.on_absence.append(self._waits)
+            self._waits(self._store.absence)
+
+    def _waits(self, why: str) -> None:
+        """Say why the work stands still, or with "" that it no longer does."""
+        if why:
+            self._incidents.begin(IncidentKind.WORK_WAITS, source=self.name, reason=f"{self.name} cannot run: {why}")
+        else:
+            self._incidents.end(IncidentKind.WORK_WAITS, source=self.name)
 
     async def known(self) -> None:
         """Wait until this node has its place in the queue, or the strong store could not be reached.
@@ -216,6 +301,7 @@ class Singleton:
 
     def _on_queued(self, error: NetworkError | None = None) -> None:
         if error is None:
+            self._waits("")
             self.nodes_changed()
         if not self._is_known.done():
             if isinstance(error, Refused | UsageError):
@@ -232,10 +318,13 @@ class Singleton:
             term = Lock(self._store, self._queue, self._ttl_s, None, self._own, self._on_queued, self._trust_s)
             failure: BaseException | None = None
             try:
+                await self._duty.settle(ANSWER_S)
                 await term.acquire()
                 trust = await self._begin(term)
                 failure = await self._hold(term, trust)
             except NetworkError as error:
+                if isinstance(error, MinorityPartition):
+                    self._waits(self._store.absence or str(error))
                 if self._is_known.done():
                     await retry.pause(error)
                 else:  # the caller is still waiting, and gets a refusal as an exception
@@ -252,7 +341,7 @@ class Singleton:
         """Remove dead nodes from the front of the queue, because nodes have died, restarted or returned."""
         self._is_to_clear = True
         if self._task is not None and not self.is_running and (self._clearing is None or self._clearing.done()):
-            self._clearing = asyncio.get_running_loop().create_task(self._clear(), name=f"zmesh work {self.name}")
+            self._clearing = self._tasks.spawn(self._clear(), f"queue for {self.name}")
 
     async def _clear(self) -> None:
         while self._is_to_clear:
@@ -281,15 +370,24 @@ class Singleton:
             f"{self.name} has failed on this node, and starts again on another node, or here in {self._pause_s:g} s: "
             f"{type(failure).__name__}: {failure}"
         )
-        self._incidents.report(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
+        self._incidents.begin(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
+        if self._recovering is not None:
+            self._recovering.cancel()
+        self._recovering = asyncio.get_running_loop().call_later(self._pause_s + RECOVERED_S, self._recovered)
         await asyncio.sleep(self._pause_s)
         self._pause_s = PAUSE.longer(self._pause_s)
+
+    def _recovered(self) -> None:
+        if self._recovering is not None:
+            self._recovering.cancel()
+            self._recovering = None
+            self._incidents.end(IncidentKind.WORK_FAILED, source=self.name)
 
     # -- the work ------------------------------------------------------------------------------------------------------
 
     async def _hold(self, term: Lock, trust: LeaseTrust) -> BaseException | None:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
-        work = asyncio.get_running_loop().create_task(while_held(self._call, term), name=f"zmesh {self.name}")
+        work = asyncio.get_running_loop().create_task(while_held(self._duty.run, term), name=f"zmesh {self.name}")
         self.is_running = True
         adapting = self._tasks.keep(f"lease of {self.name}", trust.adapt)
         try:
@@ -305,25 +403,25 @@ class Singleton:
                 looks = 0 if term.is_held or term.held_until > held_until else looks + 1  # a late renewal counts
         finally:
             work.cancel()
-            adapting.cancel()
-            await finished(self._end(work, term))
+            await finished(self._end(work, term, adapting))
             self.is_running = False
         return None
 
-    async def _call(self, term: Lock) -> None:
-        result = self._work(term)
-        if inspect.isawaitable(result):
-            await result
-
-    async def _end(self, work: asyncio.Task[None], term: Lock) -> None:
+    async def _end(self, work: asyncio.Task[None], term: Lock, adapting: asyncio.Task[None]) -> None:
         """Wait until the work has ended, and delete its mark, so that the next holder need not wait."""
-        is_told = False
+        patient_until, was_done = self._store.clock() + ENDING_S, work.done()
         while not work.done():
             await asyncio.wait((work,), timeout=LOOK_S)
-            if term.is_lost and not work.done() and not is_told:
-                is_told = True
-                reason = f"{self.name} still runs here, and another node may have started it: let it end when cancelled"
-                self._incidents.report(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
+            if not work.done() and (term.is_lost or self._store.clock() > patient_until):
+                others = "may have started it" if term.is_lost else "cannot start it"
+                reason = f"{self.name} still runs here, and another node {others}: let it end when cancelled"
+                self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
+        self._incidents.end(IncidentKind.WORK_GOES_ON, source=self.name)
+        adapting.cancel()
+        if not was_done and not work.cancelled() and (error := work.exception()) is not None:
+            logger.error("the work %s has failed while it was cancelled", self.name, exc_info=error)
+        with suppress(NetworkError):  # then it is done before this node queues again
+            await self._duty.settle(RELEASE_S)
         if term.is_held:
             with suppress(NetworkError):
                 await change(self._store, (), (Delete(self._mark),), ANSWER_S, term.fence)
@@ -344,159 +442,3 @@ def node_of(place: KeyValue) -> str:
 def process_of(place: KeyValue) -> str:
     """The process that has this place in the queue: its node's name and incarnation."""
     return place.value.decode(errors="replace")
-
-
-# -- periodic work -----------------------------------------------------------------------------------------------------
-
-UNITS_S: Final = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
-MIN_INTERVAL_S: Final = 0.1
-MAX_INTERVAL_S: Final = 366 * 86_400.0
-
-
-def parse_interval(interval: object) -> float:
-    """Convert a number of seconds, or a text such as "10m", to seconds. Raises ``UsageError``."""
-    seconds = interval
-    if isinstance(interval, str) and (said := re.fullmatch(r"(\d+(?:\.\d+)?) ?([smhdw])", interval.strip())):
-        seconds = float(said[1]) * UNITS_S[said[2]]
-    if (
-        isinstance(seconds, bool)
-        or not isinstance(seconds, int | float)
-        or not MIN_INTERVAL_S <= seconds <= MAX_INTERVAL_S
-    ):
-        raise UsageError(
-            "an interval is a number of seconds, or a text such as '30s', '10m', '2h' or '1d', from "
-            f"{MIN_INTERVAL_S:g} s to a year, not {interval!r:.80}"
-        )
-    return float(seconds)
-
-
-class Schedule(msgspec.Struct, array_like=True, frozen=True):
-    """The entry for periodic work in the strong store."""
-
-    due_ms: int  # when the next run is due, by the wall clock
-    is_running: bool = False  # that run has begun, and has not ended
-    interval_ms: int = 0  # on the node that does the work; 0 if its version of zmesh does not store it
-    source: str = ""  # the file of the function, without the directory; "" if the work was given a name
-
-
-class Periodic:
-    """Runs a function at each interval, as the work of a singleton.
-
-    The time of the next run is in the strong store. So a take-over skips no run, and repeats one that was interrupted.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        interval_s: float,
-        function: Work,
-        source: str,
-        store: StrongStore,
-        wall_ms: Callable[[], int],
-        incidents: IncidentLog,
-    ) -> None:
-        """``source``: see ``Schedule``."""
-        self._name, self._interval_ms, self._function = name, max(1, round(interval_s * 1000)), function
-        self._source = source
-        self._store, self._wall_ms, self._incidents = store, wall_ms, incidents
-
-    async def compare(self, offer: Singleton) -> None:
-        """Report if another node does work of this name at another interval, or with a function of another file.
-
-        Most likely that is different work.
-        """
-        value = StrongValue(self._store, f"{WORK}{self._name}/due")
-        data = None
-        with suppress(NetworkError):
-            while data is None:
-                await asyncio.sleep(COMPARE_AFTER_S)
-                with suppress(MinorityPartition):
-                    data = await value.get()
-            theirs = msgspec.msgpack.decode(data, type=Schedule)
-            if not offer.is_offered or offer.is_running:
-                return
-            advice = (
-                "so it does not run here: if it is other work, give it a name of its own, with every(..., name=...)"
-            )
-            if theirs.interval_ms not in (0, self._interval_ms):
-                reason = (
-                    f"{self._name} is to run every {self._interval_ms / 1000:g} s here, but another node has work of "
-                    f"this name that runs every {theirs.interval_ms / 1000:g} s, {advice}"
-                )
-                self._incidents.report(IncidentKind.INTERVAL_DIFFERS, source=self._name, reason=reason)
-            elif theirs.source and self._source and theirs.source != self._source:
-                reason = (
-                    f"{self._name} is from {self._source} here, but another node has work of this name from "
-                    f"{theirs.source}, {advice}"
-                )
-                self._incidents.report(IncidentKind.SHARED_WORK_NAME, source=self._name, reason=reason)
-
-    async def run(self, term: Lock) -> None:
-        """Run the function at each interval, until the term is lost."""
-        with suppress(LockLost):
-            await self._go_on(term)
-        await term.lost()  # this node notices the loss later than the store
-
-    async def _go_on(self, term: Lock) -> None:
-        value = StrongValue(self._store, f"{WORK}{self._name}/due", fence=lambda: term.fence)
-        schedule = await self._read(value)
-        while True:
-            if not schedule.is_running:
-                left_ms = min(schedule.due_ms - self._wall_ms(), self._interval_ms)  # the clock may have been set back
-                await asyncio.sleep(max(0, left_ms) / 1000)
-            await self._write(value, msgspec.structs.replace(schedule, is_running=True))
-            await self._run_once(term)
-            schedule = self._schedule(self._following(schedule.due_ms))
-            await self._write(value, schedule)
-
-    def _schedule(self, due_ms: int, *, is_running: bool = False) -> Schedule:
-        return Schedule(due_ms, is_running, self._interval_ms, self._source)
-
-    def _following(self, due_ms: int) -> int:
-        """When the next run is due. Missed runs are skipped and reported."""
-        interval_ms, now_ms = self._interval_ms, self._wall_ms()
-        if not now_ms - due_ms >= 0:  # the clock was set back
-            return now_ms + interval_ms
-        missed = (now_ms - due_ms) // interval_ms
-        if missed:
-            runs = "a run" if missed == 1 else f"{missed} runs"
-            reason = f"left out {runs} of {self._name}: no node was there to do it, or the run before took too long"
-            self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
-        return due_ms + (missed + 1) * interval_ms
-
-    async def _run_once(self, term: Lock) -> None:
-        try:
-            result = self._function(term)
-            if inspect.isawaitable(result):
-                await result
-        except Exception as error:
-            logger.exception("%s has failed", self._name)
-            reason = f"{self._name} has failed: {type(error).__name__}: {error}"
-            self._incidents.report(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
-
-    async def _read(self, value: StrongValue) -> Schedule:
-        while True:
-            try:
-                data = await value.get()
-            except MinorityPartition:
-                await asyncio.sleep(RETRY_S)
-                continue
-            if data is None:
-                schedule = self._schedule(self._wall_ms() + self._interval_ms)
-            else:
-                stored = msgspec.msgpack.decode(data, type=Schedule)
-                schedule = self._schedule(stored.due_ms, is_running=stored.is_running)
-                if schedule == stored:
-                    return schedule
-            await self._write(value, schedule)
-            return schedule
-
-    async def _write(self, value: StrongValue, schedule: Schedule) -> None:
-        data = msgspec.msgpack.encode(schedule)
-        while True:
-            try:
-                await value.put(data)
-            except MinorityPartition:
-                await asyncio.sleep(RETRY_S)
-            else:
-                return

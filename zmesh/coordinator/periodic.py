@@ -1,0 +1,249 @@
+"""Periodic work: ``Coordination.every``. It is a singleton whose holder runs a function at each interval.
+
+The time of the next run is in the strong store. So a take-over skips no run, and repeats one that was interrupted,
+within the limits of ``attempts.py``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from zmesh.coordinator.attempts import REVIEW_S, Attempts, Work, patiently
+from zmesh.coordinator.singletons import Singleton
+from zmesh.core.strong import Compare, CompareTarget, Operation, Put, Relation, Txn
+from zmesh.errors import LockLost, MinorityPartition, NetworkError, UsageError
+from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.process.tasks import Tasks, is_cancelled
+from zmesh.state.strong.guard import WORK
+from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, StrongValue, change
+
+logger = logging.getLogger("zmesh.work")
+
+COMPARE_AFTER_S: Final = 2.0  # by then, the node that does the work has stored its interval
+MOST_ATTEMPTS: Final = 3  # at one run; from then on each run has one, until one ends
+MOST_SKIPPED: Final = 8  # intervals between two such runs
+UNITS_S: Final = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "w": 604_800.0}
+MIN_INTERVAL_S: Final = 0.1
+MAX_INTERVAL_S: Final = 366 * 86_400.0
+
+
+def parse_interval(interval: object) -> float:
+    """Convert a number of seconds, or a text such as "10m", to seconds. Raises ``UsageError``."""
+    seconds = interval
+    if isinstance(interval, str) and (said := re.fullmatch(r"(\d+(?:\.\d+)?) ?([smhdw])", interval.strip())):
+        seconds = float(said[1]) * UNITS_S[said[2]]
+    if (
+        isinstance(seconds, bool)
+        or not isinstance(seconds, int | float)
+        or not MIN_INTERVAL_S <= seconds <= MAX_INTERVAL_S
+    ):
+        raise UsageError(
+            "an interval is a number of seconds, or a text such as '30s', '10m', '2h' or '1d', from "
+            f"{MIN_INTERVAL_S:g} s to a year, not {interval!r:.80}"
+        )
+    return float(seconds)
+
+
+class Schedule(msgspec.Struct, array_like=True, frozen=True):
+    """The entry for periodic work in the strong store."""
+
+    due_ms: int  # when the next run is due, by the wall clock
+    is_running: bool = False  # that run has begun, and has not ended
+    interval_ms: int = 0  # on the node that does the work; 0 if its version of zmesh does not store it
+    source: str = ""  # the file of the function, without the directory; "" if the work was given a name
+
+
+class Periodic:
+    """The ``Duty`` of periodic work."""
+
+    def __init__(
+        self,
+        name: str,
+        interval_s: float,
+        function: Work,
+        source: str,
+        store: StrongStore,
+        attempts: Attempts,
+        wall_ms: Callable[[], int],
+        incidents: IncidentLog,
+    ) -> None:
+        """``source``: see ``Schedule``."""
+        self._name, self._interval_ms, self._function = name, max(1, round(interval_s * 1000)), function
+        self._source, self._key = source, f"{WORK}{name}/due"
+        self._store, self._attempts, self._wall_ms, self._incidents = store, attempts, wall_ms, incidents
+        self._tasks = Tasks(incidents)
+        self._ended: tuple[int, Schedule] | None = None  # a run that the store may take for running, and what follows
+
+    async def compare(self, offer: Singleton) -> None:
+        """Report if another node does work of this name at another interval, or with a function of another file.
+
+        Most likely that is different work.
+        """
+        value = StrongValue(self._store, self._key)
+        data = None
+        with suppress(NetworkError):
+            while data is None:
+                await asyncio.sleep(COMPARE_AFTER_S)
+                with suppress(MinorityPartition):
+                    data = await value.get()
+            theirs = msgspec.msgpack.decode(data, type=Schedule)
+            if not offer.is_offered or offer.is_running:
+                return
+            advice = (
+                "so it does not run here: if it is other work, give it a name of its own, with every(..., name=...)"
+            )
+            if theirs.interval_ms not in (0, self._interval_ms):
+                reason = (
+                    f"{self._name} is to run every {self._interval_ms / 1000:g} s here, but another node has work of "
+                    f"this name that runs every {theirs.interval_ms / 1000:g} s, {advice}"
+                )
+                self._incidents.report(IncidentKind.INTERVAL_DIFFERS, source=self._name, reason=reason)
+            elif theirs.source and self._source and theirs.source != self._source:
+                reason = (
+                    f"{self._name} is from {self._source} here, but another node has work of this name from "
+                    f"{theirs.source}, {advice}"
+                )
+                self._incidents.report(IncidentKind.SHARED_WORK_NAME, source=self._name, reason=reason)
+
+    # -- under the lease -----------------------------------------------------------------------------------------------
+
+    async def run(self, term: Lock) -> None:
+        """Run the function at each interval, until the term is lost."""
+        await self._attempts.review()
+        watching = self._tasks.spawn(self._attempts.report_hanging())
+        try:
+            with suppress(LockLost):
+                await self._go_on(term)
+            await term.lost()  # this node notices the loss later than the store
+        finally:
+            watching.cancel()
+            self._incidents.end(IncidentKind.WORK_FAILED, source=self._name)
+
+    async def _go_on(self, term: Lock) -> None:
+        schedule = await self._take_over(term)
+        while True:
+            if not schedule.is_running:
+                left_ms = min(schedule.due_ms - self._wall_ms(), self._interval_ms)  # the clock may have been set back
+                await asyncio.sleep(max(0, left_ms) / 1000)
+            await self._attempts.wait_for_turn(self._spacing_s)
+            due_ms = schedule.due_ms
+            await self._write(term, self._schedule(due_ms, is_running=True), self._attempts.beginning(term, due_ms))
+            await self._run_once(term, due_ms)
+            schedule = self._schedule(self._following(due_ms))
+            self._ended = due_ms, schedule
+            await self._write(term, schedule, self._attempts.forgiving(has_ended=True))
+            self._ended = None
+            self._attempts.forgiven(has_ended=True)
+
+    async def _take_over(self, term: Lock) -> Schedule:
+        """The schedule to go on with. A run that was begun is waited for, repeated or given up."""
+        patient_until = self._store.clock() + self._interval_ms / 1000
+        while True:
+            last = self._attempts.last  # before the schedule: a late run changes both at once
+            schedule = await self._read(term)
+            if not schedule.is_running or last is None or last.due_ms != schedule.due_ms:
+                return schedule
+            is_overdue = self._wall_ms() >= schedule.due_ms + self._interval_ms or self._store.clock() >= patient_until
+            if is_overdue or not self._attempts.hangs(last):
+                break
+            await asyncio.sleep(REVIEW_S)
+            await self._attempts.review()
+        if len(self._attempts.earlier) >= MOST_ATTEMPTS:
+            reason = (
+                f"gave up a run of {self._name}, because {len(self._attempts.earlier)} attempts in a row have ended "
+                f"their process or blocked it, the last on {last.node_id}: look in its log, and for a lack of memory"
+            )
+            self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
+            schedule = self._schedule(self._following(schedule.due_ms))
+            await self._write(term, schedule)
+        return schedule
+
+    def _spacing_s(self, attempts: int) -> float:
+        """How far apart runs are that keep ending their process: two intervals, then four, and so on."""
+        if attempts <= MOST_ATTEMPTS:
+            return 0.0
+        return min(1 << (attempts - MOST_ATTEMPTS), MOST_SKIPPED) * self._interval_ms / 1000
+
+    def _schedule(self, due_ms: int, *, is_running: bool = False) -> Schedule:
+        return Schedule(due_ms, is_running, self._interval_ms, self._source)
+
+    def _following(self, due_ms: int) -> int:
+        """When the next run is due. Missed runs are skipped and reported."""
+        interval_ms, now_ms = self._interval_ms, self._wall_ms()
+        if not now_ms - due_ms >= 0:  # the clock was set back
+            return now_ms + interval_ms
+        missed = (now_ms - due_ms) // interval_ms
+        if missed:
+            runs = "a run" if missed == 1 else f"{missed} runs"
+            reason = f"left out {runs} of {self._name}: no node was there to do it, or the run before took too long"
+            self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
+        return due_ms + (missed + 1) * interval_ms
+
+    async def _run_once(self, term: Lock, due_ms: int) -> None:
+        """Call the function. Returns if the run has ended, well or not, and raises if it was interrupted."""
+        overdue = asyncio.get_running_loop().call_later(self._interval_ms / 1000, self._report_overdue)
+        try:
+            await self._attempts.call(self._function, term)
+        except (Exception, asyncio.CancelledError) as error:
+            if is_cancelled() or term.is_lost:
+                raise
+            logger.exception("%s has failed", self._name)
+            reason = f"{self._name} has failed: {type(error).__name__}: {error}"
+            self._incidents.begin(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
+            if isinstance(error, LockLost):  # if that is this term, another node repeats the run
+                await self._write(term, self._schedule(due_ms, is_running=True))
+        else:
+            if is_cancelled() or term.is_lost:  # the function has swallowed its cancellation
+                raise asyncio.CancelledError
+            self._incidents.end(IncidentKind.WORK_FAILED, source=self._name)
+        finally:
+            overdue.cancel()
+            self._incidents.end(IncidentKind.RUN_OVERDUE, source=self._name)
+
+    def _report_overdue(self) -> None:
+        reason = (
+            f"a run of {self._name} has taken more than its interval of {self._interval_ms / 1000:g} s, and no other "
+            "begins until it ends: give what it waits for a timeout, or drain this node"
+        )
+        self._incidents.begin(IncidentKind.RUN_OVERDUE, source=self._name, reason=reason)
+
+    async def _read(self, term: Lock) -> Schedule:
+        item = await patiently(partial(self._store.value, self._key, ANSWER_S))
+        if item is None:
+            schedule = self._schedule(self._wall_ms() + self._interval_ms)
+        else:
+            stored = msgspec.msgpack.decode(item.value, type=Schedule)
+            schedule = self._schedule(stored.due_ms, is_running=stored.is_running)
+            if schedule == stored or stored.is_running:  # its node may be about to write that it has ended
+                return schedule
+        await self._write(term, schedule)
+        return schedule
+
+    async def _write(self, term: Lock, schedule: Schedule, others: tuple[Operation, ...] = ()) -> None:
+        operations = (Put(self._key, msgspec.msgpack.encode(schedule)), *others)
+        await patiently(partial(change, self._store, (), operations, ANSWER_S, term.fence))
+
+    # -- afterwards ----------------------------------------------------------------------------------------------------
+
+    async def settle(self, timeout_s: float) -> None:
+        """A run that has ended is done, even if the lease ended first: tell the store, unless it has gone on."""
+        while self._ended is not None:
+            due_ms, following = self._ended
+            item = await self._store.value(self._key, timeout_s)
+            stored = None if item is None else msgspec.msgpack.decode(item.value, type=Schedule)
+            is_same = Compare(self._key, CompareTarget.MOD_REVISION, Relation.EQUAL, item.mod_revision if item else 0)
+            operations = self._attempts.forgiving(has_ended=True)
+            if stored is not None and stored.is_running and stored.due_ms == due_ms:
+                operations += (Put(self._key, msgspec.msgpack.encode(following)),)
+            if (await self._store.transact(Txn((is_same,), operations), timeout_s)).succeeded:
+                self._ended = None
+                self._attempts.forgiven(has_ended=True)
+        await self._attempts.settle(timeout_s)
