@@ -4,7 +4,8 @@ COPY pyproject.toml setup.cfg README.md LICENSE /src/
 COPY zmesh /src/zmesh
 COPY patterns /src/patterns
 COPY tools /src/tools
-RUN pip install --no-cache-dir '/src[uvloop,discovery]' && useradd --uid 1000 zmesh && install -d -o zmesh /data /join
+RUN pip install --no-cache-dir '/src[uvloop,discovery,gateway,metrics]' && \
+    useradd --uid 1000 zmesh && install -d -o zmesh /data /join
 USER 1000
 ENV ZMESH_HOME=/data/zmesh ZMESH_LISTEN=tcp://*:7650
 VOLUME /data

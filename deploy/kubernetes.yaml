@@ -31,7 +31,8 @@ spec:
       labels: {app: zmesh, role: founder}
     spec:
       terminationGracePeriodSeconds: 30
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000}
+      # By default the kubelet opens all files to the group at each mount, and a node refuses keys that are so.
+      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
       containers:
         - name: node
           image: zmesh-node
@@ -70,7 +71,8 @@ spec:
       labels: {app: zmesh, role: node}
     spec:
       terminationGracePeriodSeconds: 30
-      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000}
+      # By default the kubelet opens all files to the group at each mount, and a node refuses keys that are so.
+      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
       containers:
         - name: node
           image: zmesh-node

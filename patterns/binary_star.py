@@ -237,7 +237,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     """One of the two servers. ``started_at_ms`` is the time since the epoch: tokens grow with it, across restarts.
 
     With ``holds_data`` the active server has what its peer may lack, such as the map of a Clone. If it is suspended,
-    it becomes active again afterwards, unless the peer has taken over meanwhile.
+    it becomes active again afterwards, unless the peer has taken over meanwhile, even if the peer was suspended too.
     """
 
     def __init__(
@@ -338,6 +338,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self.peer_heard_at, self._peer_number = now, status.number
         if status.number % 2 == self._number % 2:
             return self._resolve_same_role(now, status)
+        if self._claims and self._is_claimed_by(status) and max(status.token, self.token) % 2 != self._number % 2:
+            # Both were suspended while active, and the peer was so last. A new number takes back this server's claim.
+            self._claims, self._number, self.token = False, self._next_number(now), max(status.token, self.token)
+            return self._send_status(now)
         event = self._event_for(status)
         if status.token > self.token:
             self.token = status.token
@@ -353,11 +357,14 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_later else None
         if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._number:
             return None  # the peer sent this before it knew this server's present state
-        if self._claims != (self._peer_claim == _CLAIM.pack(b"C", peer.number)):
+        if self._claims != self._is_claimed_by(peer):
             yields = self._claims
         else:
             yields = self._is_primary if peer.state is self.state else self.state is BinaryStarState.PASSIVE
         return BinaryStarEvent.PEER_YIELDS if yields else None
+
+    def _is_claimed_by(self, peer: ServerStatus) -> bool:
+        return self._peer_claim == _CLAIM.pack(b"C", peer.number)
 
     def _resolve_same_role(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
         """Both servers were started in the same role. The active one with the later token goes on; the other fails."""

@@ -65,6 +65,6 @@ def is_stopped(connection: Any) -> bool:
 
 def _peer_of(connection: Any) -> tuple[int, int]:
     """The ids of the process at the other end, and of its user."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    process, user, _ = struct.unpack("3i", credentials)
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII"))
+    process, user, _ = struct.unpack("iII", credentials)  # ids of users have no sign
     return process, user

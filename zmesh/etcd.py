@@ -433,9 +433,19 @@ def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
 
 def open_session(url: str) -> aiohttp.ClientSession:
     """Create an HTTP session for this server. Its only limits are those of the caller."""
-    # aiohttp's default context has the certificate authorities from the time of its import.
-    connector = aiohttp.TCPConnector(limit=0, ssl=ssl.create_default_context() if url.startswith("https:") else True)
+    connector = aiohttp.TCPConnector(limit=0, ssl=_tls_context() if url.startswith("https:") else True)
     return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
+
+
+def _tls_context() -> ssl.SSLContext:
+    """A new context, since aiohttp's own has the certificate authorities from the time of its import.
+
+    From Python 3.13 on, the default also demands extensions that a plain ``openssl req -x509`` leaves out. The servers'
+    own clients do not, and neither does this one. Signatures, periods and names are checked all the same.
+    """
+    context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def distrust(url: str, error: aiohttp.ClientConnectorCertificateError) -> Refused:

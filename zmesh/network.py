@@ -306,9 +306,15 @@ class AgentNetwork:
 
     # -- state of the mesh and the node --------------------------------------------------------------------------------
 
-    async def wait_for_news(self) -> None:
-        """Wait until this node knows the other nodes, which takes a moment after joining. Raises ``NotJoined``."""
-        await self._own.startup_peers.wait_for_news()
+    async def wait_for_news(self) -> bool:
+        """Wait until this node knows the other nodes, which takes a moment after joining. Raises ``NotJoined``.
+
+        Returns False, and logs a warning, if expected nodes have not answered in time: the registry may lack them.
+        """
+        is_complete = await self._own.startup_peers.wait_for_news()
+        if not is_complete:
+            logger.warning("nodes that this one expects have not answered yet, so its registry may be incomplete")
+        return is_complete
 
     @property
     def registry(self) -> Registry:
@@ -592,7 +598,7 @@ class AgentNetwork:
 
     async def _own_with_news(self) -> Node:
         """The node. Just after the start, wait first until it has learned of the other nodes."""
-        await self.wait_for_news()
+        await self._own.startup_peers.wait_for_news()
         return self._own
 
     def _report(self, incident: Incident) -> None:

@@ -251,15 +251,16 @@ class Node:
     def _count_expected(self) -> tuple[int, bool]:
         """How many nodes should answer soon, and whether they run on this machine.
 
-        These are the other nodes of this machine. If there are none, it is one if any address elsewhere is known, else
-        none.
+        These are the other nodes of this machine. If there are none, it is one if an address elsewhere is known, or
+        if the mesh has other machines and this node searches for them.
         """
         own = self._identity.node_id
         neighbours = sum(node.node_id != own for node in self.credentials.neighbours())
         if neighbours:
             return min(neighbours, MAX_NEIGHBOURS), True
         try:
-            others = self._given() or (not self.credentials.is_alone() and self.credentials.remembered())
+            searches = self.config.mdns or self.config.discover
+            others = self._given() or (not self.credentials.is_alone() and (searches or self.credentials.remembered()))
         except KeystoreError:
             others = False  # no addresses are remembered; this was reported at the start
         return int(bool(others)), False

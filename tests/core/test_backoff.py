@@ -11,6 +11,8 @@ from zmesh.core.backoff import Backoff
 from zmesh.discovery.addresses import Announcement
 from zmesh.discovery.catalogs import CatalogDiscovery
 from zmesh.errors import PeerError
+from zmesh.incidents import IncidentLog
+from zmesh.process.tasks import Tasks
 
 
 def test_pauses_double_up_to_the_longest():
@@ -65,7 +67,9 @@ def test_a_node_registers_and_finds_others_when_a_catalog_is_back_after_hours():
 
     async def main():
         ignored = dict.fromkeys(("gone", "nearby", "failed"), lambda _: None)
-        discovery = CatalogDiscovery("catalog", catalog, own, lambda: own, found=found.append, **ignored)
+        discovery = CatalogDiscovery(
+            "catalog", catalog, own, lambda: own, Tasks(IncidentLog(print)), found=found.append, **ignored
+        )
         await discovery.start()
         await asyncio.sleep(5 * 3600)
         catalog.is_down = False

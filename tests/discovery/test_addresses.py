@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import ifaddr
 import pytest
 
 from tests.discovery.clock import run_virtually
@@ -24,11 +25,14 @@ from zmesh.discovery.addresses import (
     is_loopback,
     is_numeric,
     machine_id,
+    most_useful,
     reachable_hosts,
     usable_addresses,
     watch_addresses,
 )
 from zmesh.errors import ConfigurationError
+from zmesh.incidents import IncidentLog
+from zmesh.process.tasks import Tasks
 
 # -- this machine ------------------------------------------------------------------------------------------------------
 
@@ -86,6 +90,26 @@ def test_numeric_addresses_are_recognized(host: str, expected: bool) -> None:
 def test_what_the_user_advertises_wins_over_everything() -> None:
     assert advertised_hosts("*", ["mesh.example", "10.0.0.5", "mesh.example"]) == ("mesh.example", "10.0.0.5")
     assert advertised_hosts("127.0.0.1", ["10.0.0.5"]) == ("10.0.0.5",)
+
+
+def test_more_hosts_than_peers_accept_cannot_be_advertised() -> None:
+    with pytest.raises(ConfigurationError, match="17 hosts, and a node can announce 16"):
+        advertised_hosts("*", [f"10.0.0.{number}" for number in range(17)])
+
+
+def test_of_too_many_addresses_each_real_network_keeps_one() -> None:
+    interfaces = {f"172.20.{number}.1": f"br-{number}" for number in range(20)}
+    interfaces |= {f"2001:db8::{number + 1:x}": "wlan0" for number in range(20)}
+    real = {"192.168.1.5": "wlan0", "fd7a::1": "tailscale0", "127.0.0.1": "lo"}
+    chosen = most_useful(best_first(interfaces | real), interfaces | real)
+    assert len(chosen) == 16
+    assert {*real, "2001:db8::1"} <= set(chosen)
+
+
+def test_a_machine_with_many_addresses_announces_no_more_than_peers_accept(monkeypatch) -> None:
+    adapters = [ifaddr.Adapter("eth0", "eth0", [ifaddr.IP(f"10.0.0.{each}", 24, "eth0") for each in range(30)])]
+    monkeypatch.setattr(ifaddr, "get_adapters", lambda: adapters)
+    assert len(advertised_hosts("*")) == 16
 
 
 def test_a_listening_address_stands_for_itself() -> None:
@@ -209,7 +233,11 @@ def _run(
     async def main() -> None:
         reports = Reports()
         discovery = BootstrapDiscovery(
-            addresses, found=reports.found.put_nowait, failed=reports.failed.put_nowait, gone=reports.gone.append
+            addresses,
+            Tasks(IncidentLog(print)),
+            found=reports.found.put_nowait,
+            failed=reports.failed.put_nowait,
+            gone=reports.gone.append,
         )
         await discovery.start()
         try:
@@ -322,4 +350,4 @@ def test_no_address_is_a_state_of_its_own() -> None:
 
 def test_text_that_is_no_address_is_refused_at_once() -> None:
     with pytest.raises(ConfigurationError, match="udp://"):
-        BootstrapDiscovery(["udp://10.0.0.5"], found=print, failed=print)
+        BootstrapDiscovery(["udp://10.0.0.5"], Tasks(IncidentLog(print)), found=print, failed=print)

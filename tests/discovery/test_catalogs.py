@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import re
+import ssl
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Self
@@ -26,7 +27,7 @@ from zmesh.discovery import consul
 from zmesh.discovery.addresses import Announcement
 from zmesh.discovery.consul import ConsulCatalog, entries_in, meta_of
 from zmesh.errors import PeerError
-from zmesh.etcd import Gateway
+from zmesh.etcd import Gateway, _tls_context
 
 SERVERS: dict[str, Callable[[Path], CatalogServer]] = {"consul": ConsulServer, "etcd": EtcdServer}
 
@@ -353,6 +354,40 @@ async def test_a_consul_that_is_not_well_is_told_and_asked_again(status: int, te
             assert told in a.failed[0]
             stand_in.answer = well
             await until(lambda: a.state == "registered, 0 other nodes listed", "it is well again")
+
+
+@in_loop
+async def test_a_consul_that_says_that_it_hides_all_nodes_gets_the_missing_rule_named() -> None:
+    async def hidden() -> web.Response:
+        return web.json_response([], headers={"X-Consul-Index": "1", "X-Consul-Results-Filtered-By-ACLs": "true"})
+
+    async with ConsulStandIn() as stand_in:
+        stand_in.answer = hidden
+        async with Member("a", stand_in.address, registers=False) as a:
+            await until(lambda: a.failed, "the trouble is reported")
+            assert "node_prefix" in a.failed[0]
+
+
+@in_loop
+async def test_a_node_that_never_sees_its_own_entry_says_so() -> None:
+    async def renewed_until_told() -> None:
+        while not a.failed:
+            await a.discovery.update_pairing_port(0)  # instead of waiting for the next renewal
+            await asyncio.sleep(0)
+
+    async with ConsulStandIn() as stand_in, Member("a", stand_in.address) as a:
+        await asyncio.wait_for(renewed_until_told(), PATIENCE_S)
+        assert "does not list it" in a.failed[0]
+        assert "node_prefix" in a.state
+
+
+def test_a_plain_authority_is_accepted_where_python_is_strict(monkeypatch: pytest.MonkeyPatch) -> None:
+    strict = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT
+    monkeypatch.setattr(ssl, "create_default_context", lambda: strict)  # as from 3.13 on
+    context = _tls_context()
+    assert not context.verify_flags & ssl.VERIFY_X509_STRICT
+    assert (context.check_hostname, context.verify_mode) == (True, ssl.CERT_REQUIRED)
 
 
 def test_what_a_node_says_fits_into_the_limits_of_consul() -> None:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from dns.asyncresolver import Resolver
+from dns.nameserver import Do53Nameserver
+from dns.rdatatype import RdataType
 
 from tests.discovery.members import Member
 from tests.discovery.servers import ConsulServer, Dnsmasq
-from tests.integration.meshes import in_loop, until
+from tests.integration.meshes import PATIENCE_S, in_loop, until
+from zmesh.discovery.names import _ask
 
 pytestmark = pytest.mark.system
 
@@ -75,3 +80,15 @@ async def test_the_dns_of_a_consul_has_the_nodes_that_registered_there(tmp_path:
             await a.sees(b)
             async with Member("c", server.dns_address) as c:
                 await c.sees(a, b)
+
+
+@in_loop
+async def test_the_second_name_server_is_asked_while_the_first_is_silent(dns: Dnsmasq) -> None:
+    dns.change(*SERVICES)
+    with socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        resolver = Resolver(configure=False)
+        resolver.nameservers = [Do53Nameserver("127.0.0.1", port) for port in (silent.getsockname()[1], dns.port)]
+        resolver.timeout = 2 * PATIENCE_S  # as long as the whole look-up, or longer
+        answer = await _ask(resolver, "_zmesh._tcp.mesh.test", RdataType.SRV, PATIENCE_S)
+    assert sorted(record.port for record in answer) == [7700, 7710]

@@ -166,6 +166,12 @@ def _end(programs: Sequence[subprocess.Popen[Any]]) -> None:
 # -- Kubernetes --------------------------------------------------------------------------------------------------------
 
 
+def test_the_kubelet_leaves_the_modes_of_keys_alone() -> None:
+    documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8"))
+    pods = [each["spec"]["template"]["spec"] for each in documents if each["kind"] == "StatefulSet"]
+    assert [pod["securityContext"]["fsGroupChangePolicy"] for pod in pods] == ["OnRootMismatch"] * 2
+
+
 def test_the_manifest_is_one_of_kubernetes() -> None:
     documents = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")))
     assert [document["kind"] for document in documents] == [

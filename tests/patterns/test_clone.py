@@ -250,6 +250,28 @@ def test_a_suspended_server_does_not_give_way_to_a_peer_without_the_map(peer: st
     assert active.server.values == ({b"k": b"v"} if holds_data else {})
 
 
+def _takes_over(server, now, value):
+    """The server runs alone from ``now`` on, and a client sets a key there."""
+    for seconds in (0, 1, 2, 3):
+        server.handle_timeout(now + seconds)
+    server.receive(now + 3.5, SNAPSHOTS, [b"C", b"ICANHAZ?", b""])
+    server.receive(now + 3.5, CHANGES, [b"k", NONE, b"", b"", value])
+    assert server.is_active
+
+
+@pytest.mark.parametrize("is_primary_last", [True, False])
+@pytest.mark.parametrize("does_last_speak_first", [True, False])
+def test_of_two_suspended_servers_the_one_that_was_active_last_wins(is_primary_last, does_last_speak_first):
+    first, last = _pair(not is_primary_last, True, 0.0), _pair(is_primary_last, True, 10.0)
+    first.start(0.0)
+    _takes_over(first, 0.0, b"old")
+    last.start(10.0)
+    _takes_over(last, 10.0, b"new")
+    for now in (30.0, 30.1, 30.2):
+        _exchange_statuses(*((last, first) if does_last_speak_first else (first, last)), now)
+    assert (first.is_active, last.is_active, last.server.values) == (False, True, {b"k": b"new"})
+
+
 # -- against sockets that know only the specification ------------------------------------------------------------------
 
 

@@ -15,7 +15,9 @@ import os
 import re
 import socket
 import struct
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -25,6 +27,9 @@ from msgspec.structs import replace
 
 from zmesh.config import parse_peer_address
 from zmesh.core.backoff import Backoff
+from zmesh.core.membership.messages import MAX_HOSTS
+from zmesh.errors import ConfigurationError
+from zmesh.process.tasks import Tasks
 
 IPV4_WILDCARDS = frozenset({"0.0.0.0"})
 WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
@@ -34,7 +39,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 _WATCH_INTERVAL_S = 2.0  # reading the interface list takes about 0.2 ms
 MAX_KNOWN = 1024  # announcements of one kind that are stored
-MAX_HOSTS = 16  # per announcement
+OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")  # names of interfaces
 MAX_HOST_LENGTH = 255
 _LABEL_BYTES = 63  # of one part of a DNS name
 _NOT_IN_LABEL = re.compile(r"[^A-Za-z0-9-]")
@@ -56,16 +61,33 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
     """The hosts to announce to others, best first.
 
     These are the hosts in ``advertise``, if the user has configured any. Otherwise it is the listening address, or, if
-    that is a wildcard, every usable address of its family.
+    that is a wildcard, the usable addresses of its family, as many as an announcement holds.
     """
-    if advertise:
-        return tuple(dict.fromkeys(advertise))
+    if len(given := tuple(dict.fromkeys(advertise))) > MAX_HOSTS:
+        raise ConfigurationError(f"advertise has {len(given)} hosts, and a node can announce {MAX_HOSTS}: name fewer")
+    if given:
+        return given
     if listen_host not in WILDCARDS:
         return (listen_host,)
     usable = usable_addresses()
     if listen_host in IPV4_WILDCARDS:
         usable = [address for address in usable if ":" not in address]
-    return tuple(usable)
+    return tuple(usable if len(usable) <= MAX_HOSTS else most_useful(usable, _interface_addresses()))
+
+
+def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:
+    """``MAX_HOSTS`` of the addresses, in their order. ``interfaces`` has the interface of each.
+
+    Networks of containers come last. Before an interface gets a second address of a kind, each gets its first.
+    """
+    seen: Counter[tuple[str, int]] = Counter()
+    order: dict[str, tuple[bool, int]] = {}
+    for address in addresses:
+        interface = interfaces.get(address, "")
+        seen[interface, _rank(address)] += 1
+        order[address] = interface.startswith(OF_CONTAINERS), seen[interface, _rank(address)]
+    chosen = sorted(addresses, key=order.__getitem__)[:MAX_HOSTS]
+    return [address for address in addresses if address in chosen]
 
 
 def reachable_hosts(hosts: Iterable[str], machine: str) -> tuple[str, ...]:
@@ -133,17 +155,19 @@ def _is_connected(interface: str) -> bool:
     return bool(struct.unpack_from("16sH", answer)[1] & IFF_RUNNING)
 
 
-def _interface_addresses(*, are_connected: bool = False) -> list[str]:
-    addresses = []
+def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
+    """The name of each address's interface."""
+    addresses = {}
     for adapter in ifaddr.get_adapters():
         if are_connected and not _is_connected(adapter.name):
             continue
         for ip in adapter.ips:
             if isinstance(ip.ip, str):
-                addresses.append(ip.ip)
+                addresses[ip.ip] = adapter.name
             else:
                 host = ip.ip[0]
-                addresses.append(f"{host}%{adapter.name}" if ipaddress.ip_address(host).is_link_local else host)
+                zone = f"%{adapter.name}" if ipaddress.ip_address(host).is_link_local else ""
+                addresses[host + zone] = adapter.name
     return addresses
 
 
@@ -284,6 +308,7 @@ class BootstrapDiscovery:
     def __init__(
         self,
         addresses: Sequence[str],
+        tasks: Tasks,
         *,
         found: Callable[[DiscoveredNode], None],
         failed: Callable[[str], None],
@@ -293,7 +318,7 @@ class BootstrapDiscovery:
         self._found = found
         self._gone = gone
         self._failed = failed
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = tasks
         self._unresolved: set[str] = set()
         self._stopped = False
 
@@ -313,16 +338,12 @@ class BootstrapDiscovery:
             if is_numeric(host):
                 self._found(DiscoveredNode((host,), port, f"bootstrap: {address}"))
             else:
-                follow = self._follow(address, host, port)
-                self._tasks.append(asyncio.create_task(follow, name=f"zmesh resolve {host}"))
+                self._tasks.keep(f"look-ups of {host}", partial(self._follow, address, host, port))
 
     async def stop(self) -> None:
         """Stop resolving. Idempotent."""
         self._stopped = True
-        tasks, self._tasks = self._tasks, []
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
 
     async def _follow(self, address: str, host: str, port: int) -> None:
         known: DiscoveredNode | None = None
@@ -345,8 +366,8 @@ class BootstrapDiscovery:
                 answers = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except TimeoutError:
             self._report(address, f"cannot resolve {host!r}: no answer within {RESOLVE_TIMEOUT_S:.0f} s")
-        except (socket.gaierror, UnicodeError) as error:
-            reason = error.strerror if isinstance(error, socket.gaierror) else "not a host name"
+        except (OSError, UnicodeError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "not a host name"
             self._report(address, f"cannot resolve {host!r}: {reason}")
         else:
             self._unresolved.discard(address)

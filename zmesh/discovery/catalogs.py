@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Final, Protocol
 
 import msgspec
@@ -32,6 +33,7 @@ from zmesh.etcd import (
     WatchCreateRequest,
     end_of,
 )
+from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.discovery")
 
@@ -39,6 +41,7 @@ LEASE_S: Final = 15.0
 RENEW_S: Final = 5.0  # so that two renewals may fail
 ANSWER_S: Final = 5.0  # for each request to a server
 RETRY: Final = Backoff(1.0, 8.0)  # after a failure
+MOST_UNLISTED: Final = 3  # entries in a row that no listing has shown, before the user is told
 GOODBYE_S: Final = 2.0  # to remove the entry when the node leaves
 
 Listing = Mapping[str, Announcement]  # by the name of the entry
@@ -46,6 +49,8 @@ Listing = Mapping[str, Announcement]  # by the name of the entry
 
 class Catalog(Protocol):
     """A server that lists nodes. Its methods raise ``NetworkError`` if the server does not carry out a request."""
+
+    advice_if_hidden: str  # what to do if the server accepts an entry, and does not list it
 
     async def register(self, own: Announcement) -> None:
         """Write or replace this node's entry. It expires after ``LEASE_S`` without ``renew``."""
@@ -77,6 +82,7 @@ class CatalogDiscovery:
         catalog: Catalog,
         own: Announcement,
         describe: Callable[[], Announcement] | None,
+        tasks: Tasks,
         *,
         found: Callable[[DiscoveredNode], None],
         gone: Callable[[DiscoveredNode], None],
@@ -98,6 +104,8 @@ class CatalogDiscovery:
         self._troubles: dict[str, str] = {}  # by operation: why it fails
         self._works: set[str] = set()  # the operations that succeeded last time
         self._is_told = False  # whether the user knows of the trouble, until everything works again
+        self._unlisted = 0  # entries that were written since a listing has had this node
+        self._tasks = tasks
         self._following: asyncio.Task[None] | None = None
         self._staying: asyncio.Task[None] | None = None
         self._is_stopped = False
@@ -118,7 +126,7 @@ class CatalogDiscovery:
         """Start both tasks, without waiting."""
         self._follow_anew()
         if self._describe is not None:
-            self._staying = asyncio.create_task(self._stay(self._describe), name=f"zmesh entry in {self._name}")
+            self._staying = self._tasks.keep(f"entry in {self._name}", partial(self._stay, self._describe))
 
     async def stop(self) -> None:
         """Remove the entry, and stop. Idempotent. If the server does not answer, this takes ``GOODBYE_S``."""
@@ -135,10 +143,7 @@ class CatalogDiscovery:
         except (NetworkError, TimeoutError) as error:
             logger.info("%s did not remove this node's entry, which expires by itself: %s", self._name, error)
         finally:
-            tasks = [task for task in (self._staying, self._following) if task is not None]
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._tasks.close()
             await self._catalog.close()
 
     def update(self) -> None:
@@ -176,13 +181,16 @@ class CatalogDiscovery:
                 self._follow_anew()  # the server has lost its data, and may not notify those who wait for changes
             await self._catalog.register(own)
             self._registered = own
+            self._unlisted = 0 if self._is_listed or "listing" in self._troubles else self._unlisted + 1
+            if self._unlisted >= MOST_UNLISTED:
+                raise Refused(f"it accepts this node's entry, and does not list it: {self._catalog.advice_if_hidden}")
 
     # -- other nodes ---------------------------------------------------------------------------------------------------
 
     def _follow_anew(self) -> None:
         if self._following is not None:
             self._following.cancel()
-        self._following = asyncio.create_task(self._follow(), name=f"zmesh listings of {self._name}")
+        self._following = self._tasks.keep(f"listings of {self._name}", self._follow)
 
     async def _follow(self) -> None:
         failures = 0
@@ -230,6 +238,8 @@ WATCH_RETRY_S: Final = 0.2
 
 class EtcdCatalog:
     """See ``Catalog``. Each node has a key with an ``Announcement`` in JSON, attached to a lease of its own."""
+
+    advice_if_hidden = "check that all its addresses belong to one etcd, and that nothing deletes keys below zmesh/"
 
     def __init__(self, address: EtcdAddress, least_wait_s: float = 0.0) -> None:
         self._gateway = Gateway(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)

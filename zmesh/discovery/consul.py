@@ -51,6 +51,8 @@ class _Instance(msgspec.Struct):
 class ConsulCatalog:
     """See ``Catalog``."""
 
+    advice_if_hidden = f"{PERMISSION}, and see that the agent's own checks pass"
+
     def __init__(self, address: ConsulAddress, least_wait_s: float = 0.0) -> None:
         """Without a token in the address, the one in ``CONSUL_HTTP_TOKEN`` is used, as by Consul's own tools."""
         self._url = address.url
@@ -108,8 +110,10 @@ class ConsulCatalog:
             headers, data = await self._ask("GET", f"health/service/{SERVICE}", patience_s, query)
             index = index_after(index, headers.get("X-Consul-Index", ""))
             if data != last:
-                last = data
-                yield entries_in(self._url, data)
+                last, listing = data, entries_in(self._url, data)
+                if not listing and headers.get("X-Consul-Results-Filtered-By-ACLs") == "true":
+                    raise Refused(f"{self._url} hides all nodes from this token: {PERMISSION}")
+                yield listing
             await asyncio.sleep(PAUSE_S)
 
     async def close(self) -> None:

@@ -7,6 +7,7 @@ headless service of Kubernetes and a service of Docker Compose have for each of 
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import socket
 from collections.abc import Callable
@@ -21,17 +22,23 @@ from zmesh.config import DnsAddress
 from zmesh.core.backoff import Backoff
 from zmesh.discovery.addresses import DiscoveredNode
 from zmesh.errors import PeerError
+from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.discovery")
 
 SERVICE: Final = "_zmesh._tcp."
 ANSWER_S: Final = 5.0  # for each query, with all its attempts
 SERVICE_ANSWER_S: Final = 2.0  # for SRV records, since some servers that do not support them never answer
+HEAD_START_S: Final = 1.0  # of a name server on the next one, which may know fewer names
 RETRY: Final = Backoff(1.0, 30.0)  # after a failure
 REFRESH_S: Final = 5.0  # at least between two successful look-ups ...
 REFRESH_MAX_S: Final = 30.0  # ... and at most, whatever lifetime the records have
 
 Records = tuple[frozenset[DiscoveredNode], float]  # the nodes' addresses, and for how many seconds they are valid
+
+
+class NoSuchName(PeerError):
+    """A server has answered, and has no records of the kind."""
 
 
 class DnsDiscovery:
@@ -45,6 +52,7 @@ class DnsDiscovery:
         self,
         name: str,
         address: DnsAddress,
+        tasks: Tasks,
         *,
         found: Callable[[DiscoveredNode], None],
         gone: Callable[[DiscoveredNode], None],
@@ -56,7 +64,7 @@ class DnsDiscovery:
         self._known: frozenset[DiscoveredNode] = frozenset()
         self._trouble = ""
         self._has_answered = asyncio.Event()
-        self._following: asyncio.Task[None] | None = None
+        self._tasks = tasks
         self._is_stopped = False
 
     @property
@@ -72,14 +80,12 @@ class DnsDiscovery:
 
     async def start(self) -> None:
         """Start the look-ups, without waiting."""
-        self._following = asyncio.create_task(self._follow(), name=f"zmesh look-ups of {self._name}")
+        self._tasks.keep(f"look-ups of {self._name}", self._follow)
 
     async def stop(self) -> None:
         """Stop the look-ups. Idempotent."""
         self._is_stopped = True
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.gather(self._following, return_exceptions=True)
+        await self._tasks.close()
 
     def update(self) -> None:
         """Nothing to do: a node has no entry of its own in the DNS."""
@@ -128,7 +134,7 @@ class DnsDiscovery:
             self._addresses(resolver, name),
             return_exceptions=True,
         )
-        if isinstance(services, PeerError):
+        if isinstance(services, PeerError) and not isinstance(addresses, NoSuchName):
             services = addresses
         if isinstance(services, BaseException):
             raise services
@@ -187,11 +193,39 @@ async def _addresses(resolver: dns.asyncresolver.Resolver, name: str) -> list[dn
 async def _ask(
     resolver: dns.asyncresolver.Resolver, name: str, kind: dns.rdatatype.RdataType, timeout_s: float
 ) -> dns.resolver.Answer:
-    """The records of one kind. Raises ``PeerError``."""
+    """The records of one kind, from the first server that answers. Raises ``PeerError``.
+
+    Each server gets a head start on the next. So one that is down costs that much, and not the whole ``timeout_s``.
+    """
+    asking: list[asyncio.Task[dns.resolver.Answer]] = []
+    for place, server in enumerate(resolver.nameservers):
+        single = copy.copy(resolver)
+        single.nameservers = [server]
+        asking.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, place * HEAD_START_S)))
+    failure = PeerError("this machine names no DNS server")
+    try:
+        for answer in asyncio.as_completed(asking):
+            try:
+                return await answer
+            except NoSuchName:
+                raise
+            except PeerError as error:
+                failure = error
+        raise failure
+    finally:
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
+
+
+async def _ask_one(
+    resolver: dns.asyncresolver.Resolver, name: str, kind: dns.rdatatype.RdataType, timeout_s: float, delay_s: float
+) -> dns.resolver.Answer:
+    await asyncio.sleep(delay_s)
     try:
         return await resolver.resolve(name, kind, lifetime=timeout_s, search=True)
     except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
-        raise PeerError("the DNS has no such name: check its spelling, and that nodes run") from None
+        raise NoSuchName("the DNS has no such name: check its spelling, and that nodes run") from None
     except dns.exception.Timeout:
         raise PeerError("the DNS servers do not answer") from None
     except (dns.exception.DNSException, OSError) as error:

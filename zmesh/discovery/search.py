@@ -19,6 +19,7 @@ from zmesh.discovery.addresses import (
     watch_addresses,
 )
 from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.process.tasks import Tasks
 
 if TYPE_CHECKING:
     from zmesh.discovery.mdns import MdnsDiscovery
@@ -143,9 +144,10 @@ class Discovery:
         self._hosts_changed, self._incidents = hosts_changed, incidents
         self._is_alone, self._nearby = is_alone, nearby
         self._least_wait_s = least_wait_s
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks = Tasks(incidents)
         self._bootstrap = BootstrapDiscovery(
             addresses,
+            Tasks(incidents),
             found=self._candidates.dial,
             gone=self._candidates.remove,
             failed=lambda reason: self._failed("bootstrap", reason),
@@ -177,7 +179,7 @@ class Discovery:
 
     def _make_method(self, address: str, registers: bool) -> DiscoveryMethod:
         """Create a way. Its module is imported here, because it needs packages that may be missing."""
-        name, parsed = without_secrets(address), parse_discovery_address(address)
+        name, parsed, tasks = without_secrets(address), parse_discovery_address(address), Tasks(self._incidents)
 
         def failed(reason: str) -> None:
             self._failed(name, reason)
@@ -185,7 +187,9 @@ class Discovery:
         if isinstance(parsed, DnsAddress):
             from zmesh.discovery.names import DnsDiscovery
 
-            return DnsDiscovery(name, parsed, found=self._candidates.add, gone=self._candidates.remove, failed=failed)
+            return DnsDiscovery(
+                name, parsed, tasks, found=self._candidates.add, gone=self._candidates.remove, failed=failed
+            )
         from zmesh.discovery.catalogs import Catalog, CatalogDiscovery, EtcdCatalog
 
         catalog: Catalog
@@ -200,6 +204,7 @@ class Discovery:
             catalog,
             self._own,
             self._describe if registers else None,
+            tasks,
             found=self._candidates.add,
             gone=self._candidates.remove,
             nearby=self._nearby,
@@ -213,15 +218,11 @@ class Discovery:
             await method.start()
         if self._mdns is not None:
             await self._mdns.start()
-        self._tasks = [
-            asyncio.create_task(self._watch_interfaces(), name="zmesh interfaces"),
-            asyncio.create_task(self._candidates.dial_strangers(), name="zmesh candidates"),
-        ]
+        self._tasks.keep("watch of the interfaces", self._watch_interfaces)
+        self._tasks.keep("dialling of found nodes", self._candidates.dial_strangers)
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
         stopping = [self._bootstrap.stop(), *(method.stop() for method in self._methods.values())]
         if self._mdns is not None:
             stopping.append(self._mdns.stop())

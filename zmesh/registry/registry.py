@@ -914,9 +914,15 @@ class StartupPeers:
         """Wait until the expected nodes have been met, or have had enough time."""
         await self._wait(self.are_met, inf)
 
-    async def wait_for_news(self) -> None:
-        """Wait until the expected nodes have named all others, too."""
+    async def wait_for_news(self) -> bool:
+        """Wait until the expected nodes have named all others, too. Returns False if time ran out before that."""
         await self._wait(self._has_news, inf)
+        return self._has_met_all()
+
+    def _has_met_all(self) -> bool:
+        if not self._told_at and len(self._registry.records_up()) <= self._expected:
+            return False
+        return not (self._unreported and self._unreported & self._awaited())
 
     async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
         """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""

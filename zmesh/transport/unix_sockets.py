@@ -91,7 +91,7 @@ class _Credentials(Struct, frozen=True):
 
     @classmethod
     def of(cls, connection: socket.socket) -> _Credentials:
-        pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        pid, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         return cls(pid, uid)
 
     @property
