@@ -115,7 +115,7 @@ INTERNAL: Final[Mapping[str, str]] = {
     "Process": "bury",
     "Singleton": "begin pause known is_offered nodes_changed",
     "StoredDeadLetters": "inbox",
-    "KeyedAgents": "answer begin close nodes_changed owned rest",
+    "KeyedAgents": "answer begin close leave_within nodes_changed owned rest",
     "MachineProcess": "bury next_deadline",
     "Registry": "names records_up address_of home_of incarnation_of is_alive check_alive capable "
     "is_offered queues_of members is_there distance_to forget_agents forget close "

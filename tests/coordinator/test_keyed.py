@@ -7,7 +7,7 @@ import pytest
 import zmesh
 from tests.coordinator.test_singletons import TRUSTING, hub_of
 from tests.testing.directed import directed
-from zmesh.coordinator.keyed import SLOTS
+from zmesh.coordinator.keyed_table import SLOTS
 from zmesh.coordinator.singletons import TRUST_S
 
 pytestmark = pytest.mark.computes
@@ -109,7 +109,7 @@ async def test_agents_end_with_the_lease_of_their_node_and_their_requests_say_so
         await asyncio.sleep(1.5)
         assert agents.running == 0, "what they remember may be out of date"
     assert await ask(first, agents, timeout_s=20.0) == b"first"
-    assert [what for what, _ in clerks.events] == ["made", "begun", "begun", "made", "begun"]
+    assert [what for what, _ in clerks.events] == ["made", "begun", "begun", "stopped", "made", "begun"]
 
 
 @pytest.mark.parametrize("key", ["key", "other"])

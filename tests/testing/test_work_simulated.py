@@ -16,7 +16,7 @@ from tests.subjects.work import KeyedSubject, WorkSubject
 from tests.testing.directed import directed
 from zmesh import AgentMessage, AgentNetwork, NetworkConfig, NetworkError
 from zmesh.config import PLAIN_SETTINGS, PresetName
-from zmesh.coordinator import keyed, periodic, singletons
+from zmesh.coordinator import keyed_runner, leases, periodic, singletons
 from zmesh.coordinator.attempts import Attempts
 from zmesh.coordinator.keyed import KeyedAgents
 from zmesh.coordinator.partitions import Partitions
@@ -72,9 +72,9 @@ async def offer_agent(
         async def handle(self, _message: AgentMessage) -> None:
             await work()
 
-    store = node_of(network).shared.strong.client
+    store, runtime = node_of(network).shared.strong.client, node_of(network).plane.runtime
     agents = KeyedAgents(
-        "w", lambda _key, _state: Worker(), store, network.node_id, TTL_S, 1e6, 1e6, TRUST_S, is_gone, is_gone
+        "w", lambda _key, _state: Worker(), store, network.node_id, TTL_S, 1e6, 1e6, TRUST_S, is_gone, is_gone, runtime
     )
     await agents.begin(await network.register_agent(handler=agents.answer), is_resting=False)
     asked.append(asyncio.create_task(agents.request("key", idempotent=True)))
@@ -148,10 +148,10 @@ def test_without_any_of_its_rules_two_are_at_work(offer: Offer, rule: str, monke
         monkeypatch.setattr(HeldLease, "trust", lambda self, for_s: None)
     elif rule == "each step needs it":
         monkeypatch.setattr(singletons, "LeasedWork", unguarded)
-        monkeypatch.setattr(keyed, "LeasedWork", unguarded)
+        monkeypatch.setattr(keyed_runner, "LeasedWork", unguarded)
     else:
         monkeypatch.setattr(singletons, "GRACE", 0.0)
-        monkeypatch.setattr(keyed, "GRACE", 0.0)
+        monkeypatch.setattr(leases, "GRACE", 0.0)
     steps = steps_of_a_node_that_is_taken_for_dead(offer)
     assert steps != sorted(steps)
 

@@ -22,7 +22,7 @@ from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.model import MeshStatus, check_timeout
-from zmesh.process.loop import LoopThread
+from zmesh.process.loop import LoopThread, finished
 from zmesh.process.tasks import Tasks
 from zmesh.registry.registry import Registry, RegistryEventKind
 from zmesh.security.access import KEYED
@@ -206,7 +206,8 @@ class Coordination:
         ``factory(key, state)`` creates an agent: an object with ``handle(message)``, which answers as the handler of
         any agent does, and gets one message at a time. ``state`` is the strong value with the key "NAME/KEY", for data
         that must survive the agent. Writes of an agent that has moved are refused. After ``idle_s`` without a message,
-        the agent ends. Its ``stop()`` is called first, if it has one, as it is before the agent moves.
+        the agent ends. Its ``stop()``, if it has one, is called once whenever it ends: also when it moves, and when its
+        node leaves or has lost its lease. It has ten seconds.
 
         A node whose event loop is blocked keeps its agents for ``ttl_s``. Raises ``UsageError``, ``Refused``.
         """
@@ -228,6 +229,7 @@ class Coordination:
             self._trust_s,
             self._is_gone,
             self._has_ended,
+            self._runtime,
         )
         if factory is not None:
             self._runtime.access.check(Act.OFFER, name)
@@ -323,14 +325,18 @@ class Coordination:
     async def leave(self, timeout_s: float) -> None:
         """Hand all work over before the node leaves. Do not wait longer than ``timeout_s`` for work to end."""
         self._has_left = True
+        for keyed in self._keyed.values():
+            keyed.leave_within(timeout_s)
         resting = Tasks(self._incidents).spawn(self.rest())  # not one of the node's: nothing waits for work that hangs
-        await asyncio.wait((resting,), timeout=timeout_s)
-        if not resting.done():
-            singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]
-            names = ", ".join(singletons + [keyed.name for keyed in self._keyed.values() if keyed.owned])
-            logger.warning("this node leaves although its work has not ended: %s", names)
-            resting.cancel()
-        await asyncio.gather(*(keyed.close() for keyed in self._keyed.values()))
+        try:
+            await asyncio.wait((resting,), timeout=timeout_s)
+            if not resting.done():
+                singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]
+                names = ", ".join(singletons + [keyed.name for keyed in self._keyed.values() if keyed.owned])
+                logger.warning("this node leaves although its work has not ended: %s", names)
+                resting.cancel()
+        finally:  # keyed agents are stopped even if the caller no longer waits
+            await finished(asyncio.gather(*(keyed.close() for keyed in self._keyed.values())))
 
     def resume(self) -> None:
         """Offer all work again."""
