@@ -30,7 +30,7 @@ from zmesh.core.raft import (
     numbered,
 )
 from zmesh.core.strong import KeyValueStore, SnapshotLoader, StoreSnapshot
-from zmesh.errors import JournalError, check
+from zmesh.errors import JournalError, KeystoreError, check
 from zmesh.state.strong.disk import Told
 from zmesh.state.weak_store import ID_CHARS, changes_of, restore
 from zmesh.state.weak_store import Told as ShardsTold
@@ -188,6 +188,7 @@ class CommitLog:
 # -- the strong store: the log and the snapshots of a member -----------------------------------------------------------
 
 NAME: Final = "strong"  # of the file
+HISTORIES_NAME: Final = "strong.histories"
 READ_S: Final = 0.001
 FULL: Final = "the simulated disk takes no more"
 
@@ -195,9 +196,8 @@ FULL: Final = "the simulated disk takes no more"
 class SimulatedMemberDisk:
     """A ``MemberDisk`` on the simulated disk. It fails on a gap in the log, as the SQLite file does."""
 
-    damage = ""
-
     def __init__(self, host: Host, node_id: str, call: Callable[..., object], told: Told) -> None:
+        self.damage = ""
         self.group_id = b""
         self.node_id = node_id
         self._call, self._told = call, told
@@ -233,7 +233,11 @@ class SimulatedMemberDisk:
         await self._commit(["group", group_id, node_id])
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
-        raise JournalError("a simulated file is never damaged")
+        await self._commit(["reset", group_id, node_id, term, leader])
+        self.store = KeyValueStore()
+
+    async def condemn(self, reason: str) -> None:
+        await self._commit(["damage", reason])
 
     # -- what the machine wants written --------------------------------------------------------------------------------
 
@@ -295,6 +299,13 @@ class SimulatedMemberDisk:
     def _begin_group(self, group_id: bytes, node_id: str) -> None:
         self.group_id, self.node_id = group_id, node_id
 
+    def _reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
+        self._begin_group(group_id, node_id)
+        self.damage, self._hard_state, self._entries, self._snapshot = "", HardState(term, leader), {}, (LOG_START, [])
+
+    def _damage(self, reason: str) -> None:
+        self.damage = reason
+
     def _write_log(self, hard_state: list[Any] | None, truncate_from: int, first: int, entries: list[Record]) -> None:
         if hard_state is not None:
             self._hard_state = HardState(*hard_state)
@@ -333,6 +344,8 @@ class SimulatedMemberDisk:
 
     _appliers: ClassVar[Mapping[str, Callable[..., None]]] = {
         "group": _begin_group,
+        "reset": _reset,
+        "damage": _damage,
         "log": _write_log,
         "compact": _compact,
         "piece": _keep_piece,
@@ -357,6 +370,33 @@ class SimulatedMember:
         self, node_id: str, call: Callable[..., object], told: Told, on_loss: Callable[[JournalLoss], None]
     ) -> SimulatedMemberDisk:
         return SimulatedMemberDisk(self._host, node_id, call, told)
+
+    def read_histories(self) -> bytes | None:
+        disk = self._host.disk
+        try:
+            return disk.open(HISTORIES_NAME).read() if HISTORIES_NAME in disk.names() else None
+        except OSError as error:
+            raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._host.name}") from error
+
+    def write_histories(self, data: bytes) -> None:
+        disk = self._host.disk
+        try:
+            file = disk.open(f"{HISTORIES_NAME}.new", create=True)
+            file.truncate(0)
+            file.append(data)
+            file.sync()
+            disk.rename(file.name, HISTORIES_NAME)
+            disk.sync_directory()
+        except OSError as error:
+            raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._host.name}") from error
+
+    founded_note = "the host's founded_group"
+
+    def founded(self) -> bytes:
+        return self._host.founded_group
+
+    def note_founded(self, group_id: bytes) -> None:
+        self._host.founded_group = group_id
 
 
 def _to_record(point: SnapshotPoint) -> list[Any]:

@@ -294,6 +294,7 @@ class Host:
         "changed_at",
         "clock",
         "cost_s",
+        "founded_group",
         "has_power",
         "identity",
         "inbox",
@@ -334,6 +335,7 @@ class Host:
         self.program = program  # what the next start starts
         self.newer: Callable[[Host], Process] | None = None  # the next version of it, for the fault `upgrade`
         self.rulings: Any = None  # of the mesh's authority, that it has stored: see ``testing.authority``
+        self.founded_group = b""  # the strong store that it has begun; it stays, like the keys
         self.run = 0  # how many processes have been started here
         self.armed = NEVER  # the deadline for which the earliest timer stands in the queue
         self.inbox: deque[Waiting] | None = None  # inputs that wait, while the process is paused or busy

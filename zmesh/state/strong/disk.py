@@ -25,7 +25,7 @@ from zmesh.core.raft import (
 from zmesh.core.strong import KeyValueStore, StoreSnapshot, load_snapshot
 from zmesh.errors import JournalError, check
 from zmesh.process.loop import called_back
-from zmesh.security.keys import is_there, write_private
+from zmesh.security.keys import is_there, read_private, write_private
 from zmesh.storage.files import JournalLoss
 from zmesh.storage.journal import Journal
 from zmesh.storage.raft_log import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
@@ -56,6 +56,9 @@ class MemberDisk(Protocol):
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """Start with an empty log, after the leader removed this member in ``term``. Raises ``JournalError``."""
+
+    async def condemn(self, reason: str) -> None:
+        """Mark the stored data as not to be used, until ``reset``. Raises ``JournalError``."""
 
     def persist(self, effect: Persist) -> None:
         """Write the hard state and entries in one transaction."""
@@ -92,6 +95,22 @@ class MemberStorage(Protocol):
 
         Blocks. Raises ``JournalError``.
         """
+
+    def read_histories(self) -> bytes | None:
+        """What ``write_histories`` has stored. This and the following methods block, and raise ``KeystoreError``."""
+
+    def write_histories(self, data: bytes) -> None:
+        """Store what this node remembers of the members' disks."""
+
+    @property
+    def founded_note(self) -> str:
+        """The place of the note of ``note_founded``, for the user."""
+
+    def founded(self) -> bytes:
+        """The group of ``note_founded``, or b""."""
+
+    def note_founded(self, group_id: bytes) -> None:
+        """Note that this machine has created the group. The note outlasts the node's files."""
 
 
 class MemberFile:
@@ -160,9 +179,13 @@ class MemberFile:
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """See ``MemberDisk``. The file is damaged, so its old contents are not used."""
         state = StoredHardState(term, leader, 0, group_id, node_id)
+        await asyncio.to_thread(write_private, self._note, group_id)
         await called_back(lambda done: self._log.reset(state, done))
         self.group_id, self.node_id = group_id, node_id
         self._hard_state, self._snapshot, self._entries, self.store = state, None, [], KeyValueStore()
+
+    async def condemn(self, reason: str) -> None:
+        await asyncio.to_thread(self._log.condemn, reason)
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
@@ -235,7 +258,10 @@ class MemberFileStorage:
     """The path of a member's file. See ``MemberStorage``."""
 
     def __init__(self, path: Path) -> None:
+        """``path`` is ``MESH/nodes/NAME/strong.sqlite``."""
         self._path = path
+        self._histories = path.with_name("strong.histories")
+        self._founded = path.parent.parent.parent / "strong.founded"
 
     def __str__(self) -> str:
         return str(self._path)
@@ -247,6 +273,22 @@ class MemberFileStorage:
         self, node_id: str, call: Callable[..., object], told: Told, on_loss: Callable[[JournalLoss], None]
     ) -> MemberFile:
         return MemberFile(self._path, node_id, call, told, on_loss)
+
+    def read_histories(self) -> bytes | None:
+        return read_private(self._histories)
+
+    def write_histories(self, data: bytes) -> None:
+        write_private(self._histories, data)
+
+    @property
+    def founded_note(self) -> str:
+        return str(self._founded)
+
+    def founded(self) -> bytes:
+        return read_private(self._founded) or b""
+
+    def note_founded(self, group_id: bytes) -> None:
+        write_private(self._founded, group_id)
 
 
 def note_of(path: Path) -> Path:
