@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 API: Final = "opentelemetry.trace"
 MAX_REMEMBERED: Final = 10_000  # messages whose traces ``AgentNetwork.why`` can name
+FIRST_RANDOM_ID: Final = 10**11  # such ids are left out of the names of spans, by which tools group and count them
 EVERYBODY: Final = "everybody"  # the destination of a broadcast
 TraceHeaders = dict[str, str]  # such as "traceparent": what OpenTelemetry's propagators make and read
 Destination = int | Capability | str | None  # an agent, a capability, a group, or all agents
@@ -208,9 +209,10 @@ class Tracing:
     @contextmanager
     def continuing(self, headers: Mapping[str, str]) -> Iterator[None]:
         """Put what is sent within this context in the trace of these headers, unless there is a current span."""
+        headers = _normalized(headers)
         if "traceparent" in headers:
             self.follow()
-        if not self.is_on or trace.get_current_span().get_span_context().is_valid:
+        if not self.is_on or _is_in_other_trace(headers):
             yield
             return
         token = context.attach(_context_of(headers))
@@ -266,13 +268,31 @@ class Tracing:
             "messaging.message.body.size": len(payload) if isinstance(payload, Sized) else 0,
             "zmesh.from_agent": from_agent,
         }
-        return self._tracer.start_span(f"{operation} {destination}", where, kind, attributes)
+        is_random = isinstance(to, int) and to >= FIRST_RANDOM_ID
+        return self._tracer.start_span(
+            operation if is_random else f"{operation} {destination}", where, kind, attributes
+        )
 
 
 def limited(headers: Mapping[str, str]) -> TraceHeaders:
     """As many headers as a message may have. ``traceparent`` is short, and comes first."""
     short = {name: text for name, text in headers.items() if len(name) + len(text) <= MAX_TRACE_CHARS}
     return dict(list(short.items())[:MAX_TRACE_HEADERS])
+
+
+def _normalized(headers: Mapping[str, str]) -> TraceHeaders:
+    """Headers of HTTP as propagators read them: with names in lower case, and the lines of one name joined."""
+    joined: TraceHeaders = {}
+    for given, text in headers.items():
+        name = given.lower()
+        joined[name] = f"{joined[name]},{text}" if name in joined else text
+    return joined
+
+
+def _is_in_other_trace(headers: TraceHeaders) -> bool:
+    """Whether a span of this program is current, or one of a caller that these headers do not replace."""
+    current = trace.get_current_span().get_span_context()
+    return current.is_valid and not (current.is_remote and "traceparent" in headers)
 
 
 def _import_api() -> None:
