@@ -10,10 +10,11 @@ import asyncio
 import logging
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from importlib import import_module
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -21,7 +22,7 @@ import zmesh
 from zmesh.config import CLIENT_SETTINGS, LISTEN, NAME_FORM, NetworkConfig
 from zmesh.errors import UsageError
 from zmesh.gateway.assistant import AllRights, Assistant, group_to_hear
-from zmesh.gateway.mcp import RpcError, cancelled_by, error_response, read, respond
+from zmesh.gateway.mcp import Message, Notify, RpcError, read, respond
 from zmesh.tools.console import ExitCode, Report, discard_output, run_program
 from zmesh.tools.options import Argument, ClientChoice, Parser, add_flags, choose, disk_command, local_addresses
 from zmesh.tools.terminal import StopRequest, reading, stop_on_signals
@@ -90,21 +91,17 @@ async def _serve_until_stopped(choice: ClientChoice, name: str, groups: Sequence
 
 async def _serve(choice: ClientChoice, name: str, groups: Sequence[str]) -> None:
     assistant = Assistant(name, AllRights())
-    serving = asyncio.ensure_future(_serve_standard_streams(assistant))
-    joining = asyncio.ensure_future(_join(assistant, await asyncio.to_thread(_config, choice, name), groups))
+    serving = assistant.tasks.spawn(_serve_standard_streams(assistant), "the assistant's standard streams")
     try:
-        await asyncio.wait((serving, joining), return_when=asyncio.FIRST_COMPLETED)
-        if joining.done() and not serving.done():
-            logging.getLogger("zmesh.mcp").error("the mesh could not be joined: %s", joining.exception())
-            await serving  # tools report the reason to the assistant
+        config = await asyncio.to_thread(_config, choice, name)
+        assistant.tasks.spawn(_join(assistant, config, groups), "joining the mesh")
+        await serving
     finally:
-        for task in (joining, serving):
-            task.cancel()
-        await asyncio.gather(joining, serving, return_exceptions=True)
+        await assistant.tasks.close()
 
 
 async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[str]) -> None:
-    """Import the library, join the mesh and stay in it. Raises the error that prevents it."""
+    """Import the library, join the mesh and stay in it. The tools tell the assistant of an error that prevents it."""
     try:
         await asyncio.to_thread(import_module, "zmesh.api")
         await _until_name_is_free(assistant, config)
@@ -113,9 +110,9 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
             await assistant.enter(network)
             await assistant.hear(groups)
             await asyncio.Event().wait()
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001  # whatever it is, the assistant is told
         assistant.fail(error)
-        raise
+        logging.getLogger("zmesh.mcp").error("the mesh could not be joined: %s", error)  # for users
 
 
 async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> None:
@@ -156,52 +153,72 @@ def _config(choice: ClientChoice, name: str) -> NetworkConfig:
 class Requests:
     """Answers the messages of one assistant."""
 
-    def __init__(self, assistant: Assistant, write: Callable[[dict[str, object]], None]) -> None:
+    def __init__(self, assistant: Assistant, write: Callable[[object], None]) -> None:
         self._assistant = assistant
         self._write = write
         self._open: dict[object, asyncio.Task[None]] = {}  # by request id
-        self._last_read: object = None  # the id of the last answered 'read'
+        self._unfinished: dict[asyncio.Task[None], None] = {}
+        self._last_read: Message | None = None  # the last answered 'read'
 
     def receive(self, line: bytes) -> None:
-        """Receive a message, and start to answer it."""
+        """Receive a message or a batch, and start to answer it."""
         if not line.strip():
             return
         try:
-            message = read(line)
+            received = read(line)
         except RpcError as error:
-            self._write(error_response(None, error))
+            self._write(error.response())
             return
-        if message is None:
-            return
-        if "id" in message:
-            task = self._open[message["id"]] = asyncio.ensure_future(self._answer(message))
-            task.add_done_callback(lambda _: self._open.pop(message["id"], None))
-        elif (given_up := cancelled_by(message)) is not None and given_up == self._last_read:
-            self._assistant.inbox.take_back()  # the answer came too late; its task may still be open
-        elif given_up in self._open:
-            self._open[given_up].cancel()
+        for given_up in received.cancelled:
+            if self._last_read is not None and given_up == self._last_read["id"]:
+                self._assistant.inbox.take_back(self._last_read)  # the answer came too late
+            if given_up in self._open:
+                self._open[given_up].cancel()
+        responses, tasks = list(received.errors), []
+        for message in received.requests:
+            task = self._start(self._answer(message, responses.append if received.is_batch else self._write))
+            self._open[message["id"]] = task
+            task.add_done_callback(partial(self._forget, message["id"]))
+            tasks.append(task)
+        if received.is_batch:
+            self._start(self._answer_batch(tasks, responses))
 
-    async def _answer(self, message: dict[str, Any]) -> None:
+    def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        task = self._assistant.tasks.spawn(work)
+        self._unfinished[task] = None
+        task.add_done_callback(self._unfinished.pop)
+        return task
+
+    def _forget(self, request: object, task: asyncio.Task[None]) -> None:
+        if self._open.get(request) is task:  # else a later request has the same id
+            del self._open[request]
+
+    async def _answer(self, message: Message, tell: Notify) -> None:
         response = await respond(self._assistant, message, self._write)
         if message["params"].get("name") == "read":
-            self._last_read = message["id"]
-        self._write(response)
+            self._last_read = message
+        tell(response)
+
+    async def _answer_batch(self, tasks: list[asyncio.Task[None]], responses: list[dict[str, object]]) -> None:
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if responses:
+            self._write(responses)
 
     async def finish(self) -> None:
         """Wait for the open answers after the end of input: with ``echo ... | zmesh mcp``, the output is still read."""
-        if tasks := list(self._open.values()):
+        if tasks := list(self._unfinished):
             await self._assistant.entered()
             await asyncio.wait(tasks, timeout=LAST_ANSWERS_S)
 
     async def close(self) -> None:
         """Cancel the open answers, because the assistant has gone."""
-        tasks = list(self._open.values())
+        tasks = list(self._unfinished)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _write(message: dict[str, object]) -> None:
+def _write(message: object) -> None:
     try:
         sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
         sys.stdout.buffer.flush()

@@ -271,6 +271,11 @@ class AgentMessage(msgspec.Struct, gc=False):
         return False
 
     @property
+    def is_durable(self) -> bool:
+        """Whether it was stored, so that it comes again if its handler fails."""
+        return False
+
+    @property
     def is_stream(self) -> bool:
         """Whether the requester accepts a stream of items, so that the handler may be an async generator."""
         return False

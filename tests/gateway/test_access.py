@@ -22,7 +22,7 @@ from zmesh.gateway.access import MAX_SPEAKERS, VALID_S
 from zmesh.gateway.limits import Limits, Load, TooMuch
 from zmesh.gateway.page import FILES
 from zmesh.gateway.rest import PART_S
-from zmesh.gateway.server import ServerSettings, serving
+from zmesh.gateway.server import IDLE_STRANGERS, IdleConnections, ServerSettings, serving
 from zmesh.model import now_ms
 from zmesh.security import Token
 from zmesh.security.keys import save
@@ -429,8 +429,19 @@ async def test_connections_leave_half_of_the_open_files_to_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with gateway(tmp_path) as (_, client):
-        port = await port_of(client)
+        port = await port_of(client)  # leaves an idle connection
+        token = client.headers["Authorization"].encode()
+        known, stranger = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+        for (reader, writer), shown_token in ((known, token), (stranger, b"none")):
+            writer.write(b"HEAD /v1/nodes HTTP/1.1\r\nHost: desk\r\nAuthorization: %b\r\n\r\n" % shown_token)
+            await reader.readuntil(b"\r\n\r\n")
         monkeypatch.setattr("resource.getrlimit", lambda _: (0, 0))
+        closing = b"GET /health HTTP/1.1\r\nHost: desk\r\nConnection: close\r\n\r\n"
+        for has_ended in ([False, False], [False, True], [True, True]):  # idle ones give way, strangers first
+            assert (await heard(port, closing)).startswith(b"HTTP/1.1 200")
+            assert [reader.at_eof() for reader, _ in (known, stranger)] == has_ended
+        for _, writer in (known, stranger):
+            writer.close()
         refused = await heard(port, b"")
         assert (refused[:12], b"Retry-After: 1" in refused) == (b"HTTP/1.1 503", True)
 
@@ -506,3 +517,15 @@ def test_a_missing_library_is_named_with_what_installs_it(monkeypatch: pytest.Mo
     monkeypatch.delitem(sys.modules, "zmesh.gateway.application")
     with pytest.raises(zmesh.ConfigurationError, match=r"needs starlette: pip install 'zmesh-agents\[gateway\]'"):
         zmesh.gateway.app(zmesh.AgentNetwork())
+
+
+def test_only_so_many_idle_connections_of_strangers_are_kept():
+    idle, closed = IdleConnections(), []
+
+    class Transport(int):
+        def close(self):
+            closed.append(self)
+
+    for number in range(IDLE_STRANGERS + 2):
+        idle.add(Transport(number), is_known=number == 0)
+    assert closed == [1]

@@ -14,6 +14,12 @@ from tests.integration.meshes import in_loop
 from zmesh import UsageError
 from zmesh.gateway.flow import BUFFER_BYTES, SENT_TOGETHER_BYTES, ClientGone, ResumeBuffer, StreamWindow
 from zmesh.gateway.protocol import CODECS, JSON_PROTOCOL
+from zmesh.incidents import IncidentLog
+from zmesh.process.tasks import Tasks
+
+
+def new_buffer():
+    return ResumeBuffer(CODECS[JSON_PROTOCOL], Tasks(IncidentLog(print)))
 
 
 class Reader:
@@ -56,7 +62,7 @@ class Reader:
 @in_loop
 async def test_each_op_arrives_once_and_in_order(seed: int) -> None:
     chance = random.Random(seed)
-    buffer, reader = ResumeBuffer(CODECS[JSON_PROTOCOL]), Reader(chance)
+    buffer, reader = new_buffer(), Reader(chance)
     while len(reader.came) < 300:
         for _ in range(chance.randrange(4)):
             buffer.add(reader.next_number())
@@ -90,7 +96,7 @@ async def test_the_writer_of_a_stream_waits_for_its_reader() -> None:
 @pytest.mark.parametrize("has_gone", [False, True])
 @in_loop
 async def test_a_sender_waits_at_a_full_buffer_until_the_client_acknowledges_or_has_gone(has_gone):
-    buffer, sent = ResumeBuffer(CODECS[JSON_PROTOCOL]), asyncio.Queue()
+    buffer, sent = new_buffer(), asyncio.Queue()
     buffer.connect(sent.put)
     buffer.add("x" * BUFFER_BYTES)
     waiting = asyncio.ensure_future(buffer.room())
@@ -104,7 +110,7 @@ async def test_a_sender_waits_at_a_full_buffer_until_the_client_acknowledges_or_
 
 @in_loop
 async def test_ops_are_sent_in_messages_of_a_limited_size_and_uncounted_ones_not_again():
-    buffer, sent = ResumeBuffer(CODECS[JSON_PROTOCOL]), asyncio.Queue()
+    buffer, sent = new_buffer(), asyncio.Queue()
     buffer.add_uncounted("for the connection before")
     for _ in range(3):
         buffer.add("x" * (SENT_TOGETHER_BYTES // 2))

@@ -60,7 +60,7 @@ async def test_views_come_as_events_that_the_description_knows(tmp_path: Path) -
         async with client.get("/v1/live") as answer:
             name, view = await anext(events(answer))
         assert (name, view["node_id"], view["nodes"][0]["rates"]) == ("mesh", "desk", None)
-        jsonschema.validate(view, {**content["schema"], "components": description["components"]})
+        jsonschema.validate(view, {**content["x-events"]["mesh"], "components": description["components"]})
 
 
 @in_loop

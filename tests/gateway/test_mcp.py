@@ -20,9 +20,19 @@ from tests.gateway.gateways import gateway, new_token, shown
 from tests.gateway.simulated import at_desk
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from zmesh.gateway.access import VALID_S
-from zmesh.gateway.assistant import MOST_LISTED, MOST_MESSAGES, MOST_WAIT_S, AllRights, Assistant
-from zmesh.gateway.mcp import CURRENT, VERSION
-from zmesh.gateway.mcp_http import ToolCall
+from zmesh.gateway.assistant import (
+    MOST_HELD,
+    MOST_HELD_BYTES,
+    MOST_LISTED,
+    MOST_MESSAGES,
+    MOST_PUBLISHED,
+    MOST_WAIT_S,
+    PATIENT_S,
+    AllRights,
+    Assistant,
+)
+from zmesh.gateway.mcp import CAPABILITIES, CURRENT, MOST_BATCHED, SUPPORTED, VERSION
+from zmesh.tools.assistant import Requests
 
 ACCEPT = {"Accept": "application/json, text/event-stream"}
 
@@ -225,7 +235,7 @@ async def test_an_assistant_hears_the_groups_that_each_request_names(tmp_path: P
         (b"{", {}, 400, -32700),
         (b"[]", {}, 400, -32600),
         (b'{"id": [1], "method": "ping"}', {}, 400, -32600),
-        (b'{"id": 1, "method": "tools/call", "params": {"name": "who", "arguments": [1]}}', {}, 200, -32600),
+        (b'{"id": 1, "method": "tools/call", "params": {"name": "who", "arguments": [1]}}', {}, 200, -32602),
         (b'{"id": 1, "method": "ping", "params": {"_meta": {"%b": "1999"}}}' % VERSION.encode(), {}, 200, -32022),
         (b'{"id": 1, "method": "shout"}', {}, 200, -32601),
         (b'{"id": 1, "method": "ping"}', {"MCP-Protocol-Version": "1999-01-01"}, 400, -32022),
@@ -271,8 +281,11 @@ async def test_only_a_request_that_was_read_can_be_answered(tmp_path: Path) -> N
 # -- in simulated time -------------------------------------------------------------------------------------------------
 
 
+META = {VERSION: CURRENT, CAPABILITIES: {}}
+
+
 def call_of(tool, **arguments):
-    params = {"name": tool, "arguments": arguments, "_meta": {VERSION: CURRENT}}
+    params = {"name": tool, "arguments": arguments, "_meta": META}
     return json.dumps({"id": 1, "method": "tools/call", "params": params}).encode()
 
 
@@ -280,6 +293,10 @@ async def told(desk, token, tool, **arguments):
     """What a tool says; a text if it has failed."""
     result = json.loads((await desk.call("POST", "/mcp", token, call_of(tool, **arguments)))[1])["result"]
     return result["content"][0]["text"] if result["isError"] else json.loads(result["content"][0]["text"])
+
+
+def texts(answer, field="result"):
+    return [message["text"] for message in answer.get(field, ())]
 
 
 @at_desk
@@ -341,14 +358,15 @@ async def test_a_request_waits_for_its_one_answer_however_often_the_assistant_re
 
 @at_desk
 async def test_messages_whose_answer_could_not_be_sent_come_again(desk):
-    bob = Assistant("bob", AllRights())
-    await bob.enter(desk.network)
+    bob = desk.token("bob")
+    await told(desk, bob, "read")
     await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
-    events = ToolCall(bob, json.loads(call_of("read", wait_s=1)), lambda: None).events()
-    await anext(events)
-    assert bob.inbox.unread == 0
-    await events.aclose()  # the connection has closed while that event was written
-    assert bob.inbox.unread == 1
+    reading = desk.begin("POST", "/mcp", bob, call_of("read"), **ACCEPT)
+    await asyncio.sleep(0.1)
+    assert "unread_messages" not in await told(desk, bob, "keys")
+    reading.said.put_nowait({"type": "http.disconnect"})  # while that event is written
+    await reading.task
+    assert texts(await told(desk, bob, "read")) == ["hi"]
 
 
 @at_desk
@@ -390,7 +408,6 @@ async def test_an_assistant_finds_agents_publishes_and_reads_shared_values(desk)
     await told(desk, bob, "put", key="door", text="1234")
     assert await told(desk, bob, "get", key="door") == {"result": {"versioned": "1234"}}
     assert "no agent has the capability 'fly' now" in await told(desk, bob, "send", to="fly", text="")
-    assert "there is no tool 'fly'" in await told(desk, bob, "fly")
 
 
 @at_desk
@@ -403,3 +420,162 @@ async def test_a_tool_is_cancelled_when_its_caller_disconnects(desk):
     assert (await told(desk, desk.token("ada"), "send", to="bob", text="hi"))["result"].startswith("kept, and on its")
     (message,) = (await told(desk, bob, "read", wait_s=5))["result"]
     assert "does not wait for an answer" in await told(desk, bob, "answer", message=message["message"], text="")
+
+
+# -- callers that have gone --------------------------------------------------------------------------------------------
+
+
+@at_desk
+async def test_only_the_latest_read_gets_a_message(desk):
+    bob, speaker = desk.token("bob"), await desk.network.register_agent()
+    given_up = desk.begin("POST", "/mcp", bob, call_of("read", wait_s=600), **ACCEPT)
+    await asyncio.sleep(2.0)
+    reading = asyncio.ensure_future(told(desk, bob, "read", wait_s=5))
+    await asyncio.sleep(0.1)
+    await speaker.send(zmesh.Capability("bob"), b"hi")
+    assert texts(await reading) == ["hi"]
+    given_up.said.put_nowait({"type": "http.disconnect"})  # which says nothing about the later call
+    await given_up.task
+    assert await told(desk, bob, "read") == {"result": []}
+
+
+@pytest.mark.parametrize("how", ["sent", "published", "asked"])
+@at_desk
+async def test_messages_that_went_to_a_read_after_a_wait_are_repeated_once(desk, how):
+    bob, speaker = desk.token("bob"), await desk.network.register_agent()
+    given_up = asyncio.ensure_future(desk.call("POST", "/mcp?group=team", bob, call_of("read", wait_s=600)))
+    await asyncio.sleep(2 * PATIENT_S)
+    say = {"sent": speaker.send, "published": speaker.publish, "asked": speaker.request}[how]
+    saying = asyncio.ensure_future(say("team" if how == "published" else zmesh.Capability("bob"), b"hi"))
+    await given_up
+    again = await asyncio.wait_for(told(desk, bob, "read", wait_s=600), PATIENT_S)
+    assert (texts(again), texts(again, "repeated")) == ([], ["hi"])
+    assert await told(desk, bob, "read") == {"result": []}
+    await told(desk, bob, "answer", message=again["repeated"][0]["message"], text="")
+    await saying
+
+
+@at_desk
+async def test_a_message_that_the_assistant_has_seen_is_not_repeated(desk):
+    bob = desk.token("bob")
+    reading = asyncio.ensure_future(told(desk, bob, "read", wait_s=600))
+    await asyncio.sleep(2 * PATIENT_S)
+    await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
+    assert await told(desk, bob, "read", seen=(await reading)["result"][0]["message"]) == {"result": []}
+
+
+@pytest.mark.parametrize(("kept", "size"), [(MOST_PUBLISHED, 4), (8, 1024 * 1024)])
+@at_desk
+async def test_a_closed_assistant_holds_up_no_group_and_is_told_what_it_has_missed(desk, kept, size):
+    bob, speaker = desk.token("bob"), await desk.network.register_agent()
+    await desk.call("POST", "/mcp?group=team", bob, call_of("keys"))
+    for number in range(kept + 30):
+        await speaker.publish("team", (b"%d" % number).ljust(size))
+    await asyncio.sleep(1.0)
+    first = await told(desk, bob, "read")
+    assert (int(texts(first)[0]), first["missed_messages"]) == (30, 30)
+
+
+@pytest.mark.parametrize(("held", "size"), [(MOST_HELD, 1), (4, MOST_HELD_BYTES // 4)])
+@at_desk
+async def test_senders_do_not_wait_for_a_closed_assistant_and_durable_messages_do(desk, held, size):
+    bob, speaker = desk.token("bob"), await desk.network.register_agent()
+    await told(desk, bob, "read")
+    async with asyncio.timeout(5.0):
+        for _ in range(held + 40):
+            await speaker.send(zmesh.Capability("bob"), bytes(size))
+    with pytest.raises(zmesh.HandlerFailed, match=f"{held} messages wait for this assistant"):
+        await speaker.request(zmesh.Capability("bob"), bytes(size))
+    await speaker.send(zmesh.Capability("bob"), bytes(size), durable=True)
+    await asyncio.sleep(1.0)
+    assert (await told(desk, bob, "keys"))["unread_messages"] == held + 1
+
+
+# -- the protocol ------------------------------------------------------------------------------------------------------
+
+
+async def exchange(desk, message, version=None):
+    """The status and the content of the answer to a message, which has the headers that its version wants."""
+    headers = {} if version is None else {"MCP-Protocol-Version": version}
+    if isinstance(message, dict):
+        headers |= {"Mcp-Method": message["method"], "Mcp-Name": message.get("params", {}).get("name", "")}
+    body = message if isinstance(message, bytes) else json.dumps(message).encode()
+    status, content = await desk.call("POST", "/mcp", desk.token(), body, **headers)
+    return status, json.loads(content or "null")
+
+
+@at_desk
+async def test_each_version_gets_its_own_fields_and_methods(desk):
+    assert (await exchange(desk, {"id": 1, "method": "ping"}, "2025-11-25"))[1]["result"] == {}
+    assert list((await exchange(desk, {"id": 1, "method": "tools/list"}))[1]["result"]) == ["tools"]
+    _, found = await exchange(desk, {"id": 1, "method": "server/discover", "params": {"_meta": META}}, CURRENT)
+    assert (found["result"]["resultType"], found["result"]["supportedVersions"]) == ("complete", list(SUPPORTED))
+    for method, params, version, status, code in (
+        ("ping", {"_meta": META}, CURRENT, 404, -32601),
+        ("initialize", {"_meta": META}, CURRENT, 404, -32601),
+        ("shout", {"_meta": META}, CURRENT, 404, -32601),
+        ("tools/list", {}, CURRENT, 400, -32602),
+        ("tools/list", {"_meta": {VERSION: CURRENT}}, CURRENT, 400, -32602),
+        ("tools/list", {"_meta": META | {VERSION: "1999"}}, CURRENT, 400, -32020),
+        ("tools/call", {"_meta": META, "name": "fly"}, CURRENT, 200, -32602),
+        ("tools/list", {"_meta": META | {VERSION: "1999"}}, "1999", 400, -32022),
+    ):
+        came, refusal = await exchange(desk, {"id": 5, "method": method, "params": params}, version)
+        assert (came, refusal["id"], refusal["error"]["code"]) == (status, 5, code)
+    assert refusal["error"]["data"]["supported"] == list(SUPPORTED)
+
+
+BATCH = [
+    {"id": 1, "method": "ping"},
+    {"method": "notifications/initialized"},
+    5,
+    json.loads(call_of("keys")) | {"id": 2},
+]
+
+
+@at_desk
+async def test_a_batch_is_answered_in_the_versions_that_have_batches(desk):
+    status, answers = await exchange(desk, BATCH, "2025-03-26")
+    assert (status, [each.get("id", "none") for each in answers]) == (200, ["none", 1, 2])
+    assert await exchange(desk, BATCH[1:2]) == (202, None)
+    assert (await exchange(desk, BATCH, "2025-06-18"))[0] == 400
+    assert (await exchange(desk, BATCH[:1] * (MOST_BATCHED + 1)))[0] == 400
+    bob, written = Assistant("bob", AllRights()), []
+    await bob.enter(desk.network)
+    requests = Requests(bob, written.append)
+    requests.receive(json.dumps(BATCH).encode())
+    await requests.finish()
+    assert written == [answers]
+
+
+@pytest.mark.parametrize("value", [b"[" * 5000 + b"]" * 5000, b"1e999", b"9" * 5000], ids=["deep", "large", "long"])
+@at_desk
+async def test_a_request_that_cannot_be_decoded_is_answered_with_its_id(desk, value):
+    status, refusal = await exchange(desk, b'{"params": {"text": "]}\\"", "more": %b}, "id": 5}' % value)
+    assert (status, refusal["id"], refusal["error"]["code"]) == (400, 5, -32700)
+
+
+@at_desk
+async def test_a_tool_continues_the_trace_that_its_request_names(desk):
+    heard, trace = [], {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "own=1"}
+    await desk.network.register_agent(8, handler=lambda message: heard.append(message.trace_headers))
+    call = json.loads(call_of("ask", to="8", text=""))
+    call["params"]["_meta"] |= trace
+    await desk.call("POST", "/mcp", desk.token(), json.dumps(call).encode(), traceparent=f"00-{'c' * 32}-{'d' * 16}-01")
+    assert heard == [trace]
+
+
+@at_desk
+async def test_a_tool_that_fails_unexpectedly_is_answered_and_reported(desk):
+    class BrokenRights(AllRights):
+        def check(self, act, target):
+            raise asyncio.CancelledError
+
+    bob, written = Assistant("bob", BrokenRights()), []
+    await bob.enter(desk.network)
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+    requests = Requests(bob, written.append)
+    requests.receive(call_of("get", key="door"))
+    await requests.finish()
+    assert [each["error"]["code"] for each in written] == [-32603]
+    assert [each.kind for each in desk.network.past_incidents()] == ["internal_error"]

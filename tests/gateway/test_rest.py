@@ -37,9 +37,11 @@ def check(description: dict[str, Any], operation: str, status: int, media_type: 
     named = [each for path in description["paths"].values() for each in path.values()]
     (found,) = [each for each in named if each["operationId"] == operation]
     said = found["responses"].get(str(status), found["responses"]["default"])["content"]
-    schema = said.get(media_type, said.get("*/*"))
+    schema = said.get(media_type)
     assert schema is not None, f"{operation} answers {media_type}, and may answer {list(said)}"
-    jsonschema.validate(data, {**schema["schema"], "components": description["components"]})
+    schema = {"oneOf": list(schema["x-events"].values())} if "x-events" in schema else schema["schema"]
+    data = data.decode("latin-1") if isinstance(data, bytes) else data
+    jsonschema.validate(data, {**schema, "components": description["components"]})
 
 
 async def events(answer: aiohttp.ClientResponse) -> AsyncIterator[tuple[str, Any]]:
@@ -73,6 +75,12 @@ async def test_what_a_request_sends_belongs_to_its_trace(tmp_path: Path) -> None
             async with client.post("/v1/request/7", headers=headers) as answer:
                 assert answer.status == 200
         assert heard == [{}, trace, {}]
+        lines = [("TraceParent", trace["traceparent"]), ("tracestate", "a=1"), ("TraceState", "b=2")]
+        async with client.post("/v1/request/7", headers=[(name.lower(), text) for name, text in lines]):
+            pass
+        with network.continue_trace(dict(lines)):
+            await (await network.register_agent()).request(7, b"")
+        assert heard[3:] == [trace | {"tracestate": "a=1,b=2"}] * 2
 
 
 @pytest.mark.parametrize(
@@ -416,3 +424,44 @@ async def test_a_wrong_method_is_told_all_that_the_path_takes(tmp_path: Path) ->
             async with client.request(method, path) as answer:
                 assert (answer.status, answer.headers["Allow"]) == (405, allowed)
                 assert (await answer.json())["text"] == f"{path} takes {allowed}, not {method}"
+
+
+@at_desk
+async def test_the_description_has_nothing_that_generators_of_clients_cannot_use(desk):
+    text = (await desk.call("GET", "/openapi.json", ""))[1]
+    assert b'"items":false' not in text
+    assert b"*/*" not in text
+    for path in json.loads(text)["paths"].values():
+        for described in path.values():
+            for part in (described.get("requestBody"), *described["responses"].values()):
+                media_type, content = next(iter(part["content"].items())) if part else ("application/json", {})
+                assert media_type == "application/json" or content["schema"]["type"] == "string"
+
+
+@at_desk
+async def test_a_payload_that_is_nested_deeply_is_passed_on_unchanged(desk):
+    token, deep = desk.token(), b"[" * 100_000 + b"]" * 100_000
+    assert (await desk.call("PUT", "/v1/state/tree", token, deep))[0] == 200
+    assert await desk.call("GET", "/v1/state/tree", token) == (200, deep)
+    assert await desk.call("POST", "/v1/request/shout", token, deep) == (200, deep)
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@at_desk
+async def test_a_listener_leaves_its_group_as_soon_as_its_caller_has_gone(desk, has_begun):
+    listener = desk.begin("GET", "/v1/listen/news", desk.token())
+    await asyncio.sleep(2.0 if has_begun else 0.5)  # it reads nothing, so the gateway waits for it
+    assert len(desk.network.registry.agents()) == 2
+    listener.said.put_nowait({"type": "http.disconnect"})
+    await asyncio.wait_for(listener.task, 1.0)
+    assert len(desk.network.registry.agents()) == 1
+
+
+@at_desk
+async def test_a_sender_that_has_gone_does_not_wait_for_the_handler(desk):
+    await desk.network.register_agent(8, handler=lambda _: asyncio.Event().wait())
+    sender = desk.begin("POST", "/v1/send/8?until=handled&timeout_s=1000", desk.token())
+    await asyncio.sleep(1.0)
+    sender.said.put_nowait({"type": "http.disconnect"})
+    async with asyncio.timeout(1.0):
+        assert (await sender.status(), await sender.part()) == (499, b"")

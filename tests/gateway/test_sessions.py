@@ -378,3 +378,49 @@ async def test_a_write_is_answered_only_once_it_is_on_the_disk(desk):
         answered = now()
         await desk.network.state.flushed()
         assert began < answered == now(), write
+
+
+@at_desk
+async def test_a_client_that_is_away_leaves_its_queue_to_the_other_members(desk):
+    client, done = await Client(desk).begin(token=desk.token()), []
+    await client.ask("join", group="jobs", queue="workers")
+    other = await desk.network.register_agent(handler=done.append)
+    await other.join_group("jobs", queue="workers")
+    client.break_off()
+    await asyncio.sleep(AWAY_S + 1)
+    publisher = await desk.network.register_agent()
+    for _ in range(4):
+        await publisher.publish("jobs", b"")
+    await asyncio.sleep(1.0)
+    assert len(done) == 4
+    await other.close()
+    await client.come_back(token=desk.token())
+    await asyncio.sleep(1.0)
+    client.break_off()
+    await asyncio.sleep(AWAY_S + 1)
+    await publisher.publish("jobs", b"next")  # waits for the only member
+    await client.come_back(token=desk.token())
+    assert (await client.next())["text"] == "next"
+
+
+@at_desk
+async def test_an_op_that_is_nested_too_deeply_gets_its_error_and_the_session_goes_on(desk):
+    client = await Client(desk).begin(token=desk.token())
+    await client.socket.send('{"more": DEEP, "op": "get", "id": 9}'.replace("DEEP", "[" * 5000 + "]" * 5000))
+    refusal = await client.next()
+    assert (refusal["id"], refusal["error"], "nested too deeply" in refusal["text"]) == (9, "UsageError", True)
+    assert (await client.ask("request", to="shout", text="a"))["text"] == "A"
+
+
+@at_desk
+async def test_tokens_are_checked_again_after_a_check_has_failed(desk, monkeypatch):
+    client = await Client(desk).begin(token=desk.token("bob"), agent=True)
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+    with monkeypatch.context() as patch:
+        patch.setattr("zmesh.security.Tokens.with_digest", lambda *_: 1 // 0)
+        await asyncio.sleep(VALID_S + 1)
+    assert {each.kind for each in desk.network.past_incidents()} == {"internal_error"}
+    desk.revoke("bob")
+    assert (await end_of(client))[0] == "NotLetIn"
+    await asyncio.sleep(VALID_S + 1)
+    assert desk.speakers() == ["bob"]  # only the client's own agent, which waits for a new token

@@ -19,8 +19,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import zmesh
 from tests.gateway.gateways import new_token, shown
+from tests.gateway.simulated import at_desk
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.gateway.server import BACKLOG, CertificateFiles, ServerSettings, serving
+from zmesh.gateway.server import BACKLOG, CertificateFiles, Renewal, ServerSettings, serving
 from zmesh.security import Keystore
 from zmesh.security.tls_certificates import WebAuthority
 
@@ -255,3 +256,20 @@ def test_whoever_trusts_a_mesh_does_so_for_local_names_alone() -> None:
         OTHER.issue(["desk.local", "bank.example"])
     with pytest.raises(zmesh.UsageError, match=r"8\.8\.8\.8"):
         OTHER.issue(["8.8.8.8"])
+
+
+@at_desk
+async def test_a_certificate_that_could_not_be_renewed_is_tried_again_soon(desk, monkeypatch):
+    attempts, tasks = [], desk.application.state.gateway.tasks
+
+    async def in_place(issue):  # a simulation has no threads
+        attempts.append(asyncio.get_running_loop().time())
+        issue()
+
+    monkeypatch.setattr("asyncio.to_thread", in_place)
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)
+    tasks.keep("renewing", Renewal(lambda: 1 // (len(attempts) - 1), every_s=10.0).run)
+    await asyncio.sleep(15.0)
+    await tasks.close()
+    assert [round(each - attempts[0]) for each in attempts] == [0, 0]
+    assert [each.source for each in desk.network.past_incidents()] == ["renewing"]

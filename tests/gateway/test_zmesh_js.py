@@ -18,12 +18,13 @@ import playwright
 import pytest
 from aiohttp import web
 from playwright.async_api import Page, async_playwright
+from starlette.routing import Mount, Router
 
 from perf._servers import free_port
-from tests.gateway.gateways import new_token
+from tests.gateway.gateways import new_token, served
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop
 from zmesh import AgentMessage, AgentNetwork, Capability
-from zmesh.gateway import websocket
+from zmesh.gateway import app, websocket
 from zmesh.gateway.server import ServerSettings, serving
 
 pytestmark = pytest.mark.system
@@ -341,6 +342,34 @@ async def test_an_unknown_option_is_refused_with_those_that_the_manual_lists(tmp
     assert told == {
         call: f"UsageError: {call} has no option 'strong'; it takes {listed.get(call, 'none')}" for call in told
     }
+
+
+@in_loop
+async def test_a_gateway_is_found_below_a_path_and_at_a_path_of_a_proxy(tmp_path: Path) -> None:
+    program = """
+        import { connect } from PATH;
+        const { url, token } = WHERE, answers = [];
+        for (const path of ["/mesh", "/mesh/", "/mesh/v1/socket", "/renamed"]) {
+            const mesh = await connect({ url: url + path, token });
+            answers.push((await mesh.request("7", path)).text);
+            mesh.close();
+        }
+        console.log(JSON.stringify(answers));
+    """
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        await network.register_agent(7, handler=lambda message: message.payload)
+        gateway = app(network)
+
+        async def website(scope: Any, *others: Any) -> None:
+            path = "/mesh/v1/socket" if scope["path"] == "/renamed" else scope["path"]
+            await Router([Mount("/mesh", gateway)])(scope | {"path": path}, *others)
+
+        async with served(website) as url:
+            where = json.dumps({"url": url, "token": new_token(network)})
+            told = await node(program.replace("PATH", json.dumps(str(LIBRARY))).replace("WHERE", where))
+        await gateway.state.sessions.close()
+    assert told == ["/mesh", "/mesh/", "/mesh/v1/socket", "/renamed"]
 
 
 @in_loop

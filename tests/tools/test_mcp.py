@@ -258,7 +258,7 @@ def test_what_is_no_request_of_the_protocol_gets_its_error(tmp_path: Path) -> No
     with Assistant(tmp_path, "hal") as hal:
         for method, params, code in (
             ("tools/shout", {}, -32601),
-            ("tools/call", {"name": 5}, -32600),
+            ("tools/call", {"name": 5}, -32602),
             ("ping", {"_meta": {"io.modelcontextprotocol/protocolVersion": "1"}}, -32022),
         ):
             assert hal.hear(hal.begin(method, **params))["error"]["code"] == code

@@ -18,7 +18,9 @@ from starlette.requests import HTTPConnection
 from zmesh import Agent, AgentMessage, AgentNetwork, NetworkError, Refused, UsageError
 from zmesh.gateway.limits import Limits, Load
 from zmesh.gateway.live import Observer
+from zmesh.incidents import IncidentLog
 from zmesh.model import now_ms
+from zmesh.process.tasks import Tasks
 from zmesh.security import Act, Policy, Token, Tokens
 
 MAX_SPEAKERS: Final = 1000  # callers with an agent of their own; all others share one
@@ -113,6 +115,7 @@ class Gateway:
 
     def __init__(self, network: AgentNetwork, limits: Limits) -> None:
         self.network = network
+        self.tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
         self.load = Load(limits)
         self.observer = Observer(network)
         self.held: Counter[int] = Counter()  # the number of sessions that use an agent, by its id
@@ -157,18 +160,22 @@ class Gateway:
             self._check_later()
 
     def _check_later(self) -> None:
-        self._checking = asyncio.get_running_loop().call_later(VALID_S, self._check)
+        self._checking = asyncio.get_running_loop().call_later(VALID_S, self._begin_check)
 
-    def _check(self) -> None:
+    def _begin_check(self) -> None:
+        """The next check is planned first, so that a failure does not end the checks."""
         self._checking = None
         if not self.network.is_joined:
             self._callers.clear()
             self._speakers.clear()
         if self._callers:
             self._check_later()
+            self.tasks.spawn(self._check(), "checking the tokens of agents")
+
+    async def _check(self) -> None:
         for agent, caller in list(self._callers.items()):
             if not self.is_here(agent) or not (agent.agent_id in self.held or caller.is_valid()):
-                closing = asyncio.ensure_future(self._close(agent, self._callers.pop(agent)))
+                closing = self.tasks.spawn(self._close(agent, self._callers.pop(agent)))
                 self._leaving.add(closing)
                 closing.add_done_callback(self._leaving.discard)
 
@@ -188,8 +195,9 @@ class Gateway:
         """Close the agents of all callers, because the gateway stops."""
         if self._checking is not None:
             self._checking.cancel()
-        await asyncio.gather(*self._leaving, *itertools.starmap(self._close, self._callers.items()))
-        self._callers.clear()
+        callers, self._callers = self._callers, {}
+        await asyncio.gather(*self._leaving, *itertools.starmap(self._close, callers.items()))
+        await self.tasks.close()
 
     def is_here(self, agent: Agent) -> bool:
         """Whether an agent still exists: it was not closed, and its network was not left."""

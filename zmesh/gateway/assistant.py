@@ -10,7 +10,8 @@ import asyncio
 import contextlib
 import inspect
 import itertools
-import json
+import logging
+import reprlib
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import ContextVar
@@ -19,25 +20,43 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol
 import msgspec
 
 from zmesh.errors import MessageFailed, UnknownAgent, UsageError
-from zmesh.gateway.mcp import Progress
-from zmesh.model import AgentMessage, Capability, MessageType, NodeStatus, destination, now_ms
+from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest
+from zmesh.gateway.nesting import for_json
+from zmesh.incidents import Incident, IncidentLog
+from zmesh.interfaces import HandledElsewhere
+from zmesh.model import AgentMessage, Capability, MessageType, NodeStatus, Overflow, destination, now_ms
+from zmesh.process.tasks import Tasks
 
 if TYPE_CHECKING:  # the tools are described before the library is loaded
-    from zmesh import Agent, AgentNetwork
+    from zmesh import Agent, AgentNetwork, MissedMessages
     from zmesh import Progress as Heard
 
 FIRST_ID, IDS = 1_000_000_000, 1_000_000_000  # derived from the assistants' names, so that they stay the same
 MOST_WAIT_S: Final = 600.0
 MOST_MESSAGES: Final = 20  # that one call reads
+MOST_REPEATED: Final = 200  # that are kept while one answer after the other is late
 DEFAULT_TIMEOUT_S: Final = 60.0
 ALONE: Final = "no other machine is seen: run 'zmesh-node' on this one to see how to join a mesh"
 MOST_LISTED: Final = 200
+MOST_PUBLISHED: Final = 1000  # messages of groups that wait for the assistant; then the oldest are dropped
+MOST_PUBLISHED_BYTES: Final = 8 * 1024 * 1024  # the same in bytes
+MOST_HELD: Final = 1000  # unread messages to the assistant itself, durable ones aside; further ones are refused
+MOST_HELD_BYTES: Final = 256 * 1024  # the same in bytes. Each holds credit that the other agents of the node need too
+PATIENT_S: Final = 1.0  # any client waits so long for an answer; later it may have given up without saying so
+REPEATED: Final = (
+    "your last 'read' has returned the messages in 'repeated' after a wait, perhaps too late for you. Ignore those "
+    "whose numbers you know. Pass 'seen' to get each message once"
+)
 
-_tell: ContextVar[Progress] = ContextVar("progress")  # of the running tool
+_call: ContextVar[ToolRequest] = ContextVar("call")  # of the running tool
+
+
+class InboxFull(HandledElsewhere):
+    """The assistant has too many messages that it has not read."""
 
 
 class Letter:
-    """A message for the assistant. Its handler waits until the assistant has read or answered it."""
+    """A message for the assistant. Unless it was published, its handler waits until it was read or answered."""
 
     def __init__(self, number: int, message: AgentMessage) -> None:
         self.number = number
@@ -75,6 +94,9 @@ class Inbox:
     A message is handled when the assistant asks for the next ones, and a request when it is answered. An unhandled
     durable message is delivered again at the next start.
 
+    Only the latest ``read`` gets messages. A client may give up on a call without saying so: if an answer was late,
+    the next ``read`` repeats its messages. No sender waits for an assistant, which may be closed for weeks.
+
     A conversation can outlive this process, and the assistant then still knows the numbers of earlier messages. So
     numbers count up from the time of the start in microseconds, which JavaScript's numbers still hold exactly.
     """
@@ -82,48 +104,97 @@ class Inbox:
     def __init__(self) -> None:
         self._letters: dict[int, Letter] = {}
         self._first = self._next = now_ms() * 1000
-        self._news = asyncio.Event()
+        self._published: dict[int, int] = {}  # the sizes of the letters that were published, oldest first
+        self._published_bytes = 0
+        self._held: dict[int, int] = {}  # the same for the letters that count towards ``MOST_HELD``
+        self._missed = 0  # published messages that were dropped since the assistant was last told
+        self._news = asyncio.Event()  # of the latest ``read``
+        self._reader: Message | None = None  # the request of that ``read``
         self._read_last: list[Letter] = []
+        self._is_in_doubt = False  # whether those may not have reached the assistant
 
-    async def take(self, message: AgentMessage) -> bytes | None:
-        """Handle a message to the assistant's agent."""
-        letter = Letter(self._next, message)
+    def take(self, message: AgentMessage) -> Awaitable[bytes | None] | None:
+        """Handle a message to the assistant's agent. Raises ``InboxFull``."""
+        if message.to_agent is not None and not message.is_durable:
+            size = len(message.payload)
+            if self._held and (len(self._held) >= MOST_HELD or sum(self._held.values()) + size > MOST_HELD_BYTES):
+                raise InboxFull(f"{len(self._held)} messages wait for this assistant: send later, or durably")
+            self._held[self._next] = size
+        letter = self._letters[self._next] = Letter(self._next, message)
         self._next += 1
-        self._letters[letter.number] = letter
         self._news.set()
+        if message.to_agent is not None:
+            return self._outcome_of(letter)
+        self._published_bytes += len(message.payload)
+        while self._published and (
+            len(self._published) >= MOST_PUBLISHED or self._published_bytes > MOST_PUBLISHED_BYTES
+        ):
+            oldest = self._letters[next(iter(self._published))]
+            self._missed += not oldest.is_read
+            self._end(oldest)
+        self._published[letter.number] = len(message.payload)
+        return None
+
+    async def _outcome_of(self, letter: Letter) -> bytes | None:
         try:
             return await letter.outcome
         finally:
-            self._letters.pop(letter.number, None)
+            del self._letters[letter.number]
+            self._held.pop(letter.number, None)
 
-    async def read(self, wait_s: float, seen: int | None = None) -> list[Letter]:
-        """Return the unread messages. If there are none, wait for one.
+    def _end(self, letter: Letter) -> None:
+        letter.end()
+        if letter.number in self._published:
+            self._published_bytes -= self._published.pop(letter.number)
+            del self._letters[letter.number]
+
+    def miss(self, gap: MissedMessages) -> None:
+        """Count published messages that have not reached the node."""
+        self._missed += gap.count
+
+    def take_missed(self) -> int:
+        """The number of published messages that were dropped since the last call."""
+        missed, self._missed = self._missed, 0
+        return missed
+
+    async def read(self, call: ToolRequest, wait_s: float, seen: int | None) -> tuple[list[Letter], list[Letter]]:
+        """Return the unread messages, and the repeated ones. If there are none, wait for one, or for a later ``read``.
 
         ``seen`` is the last number that the assistant has received; None means all that were returned to it.
         """
+        repeated = self._read_last if self._is_in_doubt and seen is None else []
         for letter in list(self._letters.values()):
             if seen is not None and letter.number > seen:
                 letter.is_read = False
             elif letter.is_read and not letter.wants_answer:
-                letter.end()
-        self._news.clear()
+                self._end(letter)
+        self._news.set()
+        self._news = news = asyncio.Event()
+        self._reader, self._read_last = call.message, repeated
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                while not (new := self._unread()):
-                    await self._news.wait()
-                    self._news.clear()
-        self._read_last = new = self._unread()[:MOST_MESSAGES]
+            async with asyncio.timeout(min(wait_s, PATIENT_S / 2) if repeated else wait_s):
+                while news is self._news and not self._unread():
+                    await news.wait()
+                    news.clear()
+        if news is not self._news:
+            return [], []
+        new = self._unread()[:MOST_MESSAGES]
         for letter in new:
             letter.is_read = True
-        return new
+        self._read_last = [*repeated[-MOST_REPEATED:], *new]
+        self._is_in_doubt = asyncio.get_running_loop().time() - call.began >= PATIENT_S
+        return new, repeated
 
     def _unread(self) -> list[Letter]:
         return [letter for letter in self._letters.values() if not letter.is_read and not letter.outcome.done()]
 
-    def take_back(self) -> None:
-        """Mark the last returned messages as unread, because they have not reached the assistant."""
-        for letter in self._read_last:
-            letter.is_read = False
+    def take_back(self, request: Message) -> None:
+        """Return the messages of this request again, if it was the latest ``read``: its answer has not arrived."""
+        if request is self._reader:
+            for letter in self._read_last:
+                letter.is_read = letter.outcome.done()
+            self._read_last = [letter for letter in self._read_last if letter.is_read]
+            self._is_in_doubt = True
 
     def answer(self, number: int, text: str) -> None:
         """Answer a request. Raises ``UsageError`` unless the assistant has read it, and its requester still waits."""
@@ -138,6 +209,8 @@ class Inbox:
         if not letter.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
         letter.end(text.encode())
+        if letter in self._read_last:  # so the assistant has got them
+            self._is_in_doubt = False
 
     @property
     def unread(self) -> int:
@@ -175,6 +248,12 @@ def tool(run: Run) -> Run:
     return run
 
 
+class _Told(msgspec.Struct):
+    """The answer of a tool that has other fields beside ``result``."""
+
+    fields: dict[str, object]
+
+
 class Rights(Protocol):
     """The rights of an assistant. ``act`` is a word of the mesh's policy, such as ``publish to``."""
 
@@ -200,6 +279,7 @@ class Assistant:
     def __init__(self, name: str, rights: Rights) -> None:
         """``name`` is the capability by which others find it."""
         self.inbox = Inbox()
+        self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
         self._rights = rights
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
@@ -211,26 +291,33 @@ class Assistant:
         """The tools, in the format of ``tools/list``."""
         return [_described(name, text, run) for name, (text, run) in TOOLS.items()]
 
-    async def run(self, name: str, arguments: dict[str, Any], progress: Progress) -> str:
-        """Run a tool once the mesh is joined. Returns its result as JSON. Raises ``NetworkError``."""
-        if name not in TOOLS:
-            raise UsageError(f"there is no tool {name!r}; there are {', '.join(TOOLS)}")
-        _, run = TOOLS[name]
-        arguments = _checked(name, run, arguments)
+    async def run(self, call: ToolRequest) -> str:
+        """Run a tool once the mesh is joined. Returns its result as JSON. Raises ``NetworkError``, ``RpcError``."""
+        if call.name not in TOOLS:
+            raise RpcError(INVALID_PARAMS, f"there is no tool {call.name!r:.80}; there are {', '.join(TOOLS)}")
+        _, run = TOOLS[call.name]
+        arguments = _checked(call.name, run, call.arguments)
         if not self._agent.done():
-            progress(0.0, "joining the mesh")
+            call.progress(0.0, "joining the mesh")
         await self.entered()
         self._agent.result()
-        _tell.set(progress)
-        result = await run(self, **arguments)
-        told: dict[str, object] = {"result": result}
+        _call.set(call)
+        with self._here[0].continue_trace(call.trace_headers):
+            result = await run(self, **arguments)
+        told: dict[str, object] = result.fields if isinstance(result, _Told) else {"result": result}
         if isinstance(result, list) and len(result) > MOST_LISTED:
             told = {"result": result[:MOST_LISTED], "not_listed": len(result) - MOST_LISTED}
         if self.inbox.unread:
             told["unread_messages"] = self.inbox.unread
         if run is Assistant.who and self._here[0].is_alone:
             told["note"] = ALONE
-        return json.dumps(told, ensure_ascii=False)
+        return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
+
+    def _report(self, incident: Incident) -> None:
+        if self._network is None:
+            logging.getLogger("zmesh.mcp").error("%s", incident.reason)
+        else:
+            self._network.report_incident(incident.kind, incident.reason, incident.source)
 
     async def enter(self, network: AgentNetwork, token: str = "") -> Agent:
         """Register the assistant's agent. Its id is derived from the names of the node and the assistant.
@@ -241,7 +328,9 @@ class Assistant:
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
         able = [self._name] if self._rights.may("offer", self._name) else []
         about = {"kind": "assistant"} | ({"token": token} if token else {})
-        agent = await network.register_agent(agent_id, able, handler=self.inbox.take, metadata=about)
+        # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
+        agent = await network.register_agent(agent_id, able, self.inbox.take, about, overflow=Overflow.FAIL)
+        agent.on_missed(self.inbox.miss)
         if self._agent.done():  # it could not enter before
             self._agent = asyncio.get_running_loop().create_future()
         self._agent.set_result(agent)
@@ -298,7 +387,7 @@ class Assistant:
     async def ask(self, to: str, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
         """Ask an agent, and wait for its answer."""
         _, own = self._here
-        tell, steps = _tell.get(), itertools.count(1)
+        tell, steps = _call.get().progress, itertools.count(1)
 
         def hear(progress: Heard) -> None:
             tell(next(steps), progress.text or f"{progress.fraction or 0:.0%}")
@@ -346,7 +435,13 @@ class Assistant:
         """Read your new messages. If one has 'answer_within_s', its sender waits for you to call 'answer'. Read again
         until there are none: the next message of another assistant comes only after you have read its last one.
         """
-        return [letter.described() for letter in await self.inbox.read(min(wait_s, MOST_WAIT_S), seen)]
+        new, repeated = await self.inbox.read(_call.get(), min(wait_s, MOST_WAIT_S), seen)
+        fields: dict[str, object] = {"result": [letter.described() for letter in new]}
+        if repeated:
+            fields |= {"repeated": [letter.described() for letter in repeated], "note": REPEATED}
+        if new and (missed := self.inbox.take_missed()):
+            fields["missed_messages"] = missed
+        return _Told(fields)
 
     @tool
     async def answer(self, message: int, text: str) -> object:
@@ -397,7 +492,7 @@ def group_to_hear(group: str) -> str:
 
 
 def _readable(value: object) -> object:
-    return value.decode(errors="backslashreplace") if isinstance(value, bytes) else msgspec.to_builtins(value)
+    return value.decode(errors="backslashreplace") if isinstance(value, bytes) else for_json(value)
 
 
 def _parameters(run: Run) -> dict[str, inspect.Parameter]:
@@ -427,7 +522,7 @@ def _checked(name: str, run: Run, given: dict[str, Any]) -> dict[str, Any]:
     missing = [each.name for each in parameters.values() if each.default is each.empty and each.name not in arguments]
     unknown = [key for key in arguments if key not in parameters]
     if missing or unknown:
-        wrong = [f"needs {each!r}" for each in missing] + [f"has no {each!r}" for each in unknown]
+        wrong = [f"needs {each!r}" for each in missing] + [f"has no {each!r:.80}" for each in unknown]
         raise UsageError(f"{name} {' and '.join(wrong)}; it takes {', '.join(parameters) or 'no arguments'}")
     return {key: _converted(name, parameters[key], value) for key, value in arguments.items()}
 
@@ -439,4 +534,4 @@ def _converted(name: str, parameter: inspect.Parameter, value: object) -> object
     try:
         return msgspec.convert(value, kind, strict=False)
     except msgspec.ValidationError:
-        raise UsageError(f"{parameter.name!r} of {name} is {wanted}, not {value!r:.100}") from None
+        raise UsageError(f"{parameter.name!r} of {name} is {wanted}, not {reprlib.repr(value)}") from None

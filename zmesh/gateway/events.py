@@ -1,23 +1,69 @@
-"""Responses as server-sent events, for browsers' ``EventSource`` and for ``curl``."""
+"""Responses as server-sent events, for browsers' ``EventSource`` and for ``curl``, that end with their callers."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Any, Final
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any, Final, TypeVar
 
 import msgspec
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
 
 from zmesh import NetworkError
 from zmesh.gateway.access import caller_of, gateway_of
 
+T = TypeVar("T")
 Events = AsyncGenerator[tuple[str, object], None]  # names, and data for JSON
 
 SILENCE_S: Final = 10.0  # then a comment is sent, which keeps proxies connected and detects a lost caller
 FIRST_S: Final = 1.0  # errors within this time still get their own HTTP status
+
+
+async def while_wanted(request: Request, work: Awaitable[T]) -> T:
+    """Await work only while the caller is connected. An unread body is dropped. Raises ``ClientDisconnect``."""
+    leaving, has_ended = asyncio.ensure_future(_until_gone(request)), False
+    limit = asyncio.timeout(None)
+    try:
+        async with limit:
+
+            def stop(_: object) -> None:
+                if not has_ended:
+                    limit.reschedule(0.0)
+
+            leaving.add_done_callback(stop)
+            return await work
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise ClientDisconnect from None
+    finally:
+        has_ended = True
+        leaving.cancel()
+
+
+async def _until_gone(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+
+
+class EventResponse(StreamingResponse):
+    """Sends events while the caller is connected. ``end`` is called in any case, even if no event was asked for."""
+
+    def __init__(self, parts: AsyncGenerator[bytes], end: Callable[[], Awaitable[None]]) -> None:
+        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # for nginx, which would buffer the events
+        super().__init__(parts, media_type="text/event-stream", headers=headers)
+        self._parts, self._end = parts, end
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            with contextlib.suppress(ClientDisconnect, OSError):  # servers tell of a lost caller in either way
+                await while_wanted(Request(scope, receive), self.stream_response(send))
+        finally:
+            await self._parts.aclose()
+            await self._end()
 
 
 async def streamed(request: Request, events: Events) -> Response:
@@ -25,52 +71,56 @@ async def streamed(request: Request, events: Events) -> Response:
 
     Errors of ``events`` within the first second are raised; later ones are sent as an event ``error``.
     """
-    first = asyncio.ensure_future(anext(events))
+    source = _Source(events)
     try:
-        await asyncio.wait({first}, timeout=FIRST_S)
-        if first.done() and not isinstance(first.exception(), StopAsyncIteration):
-            first.result()
+        await asyncio.wait({source.following}, timeout=FIRST_S)
+        if source.following.done() and not isinstance(source.following.exception(), StopAsyncIteration):
+            source.following.result()
     except BaseException:
-        await _end(events, first)
+        await source.end()
         raise
-    headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # for nginx, which would buffer the events
-    return StreamingResponse(_written(request, events, first), media_type="text/event-stream", headers=headers)
+    return EventResponse(_written(request, source), source.end)
 
 
-async def _written(
-    request: Request, events: Events, following: asyncio.Future[tuple[str, object]]
-) -> AsyncIterator[bytes]:
+class _Source:
+    """Events, of which the next one is awaited by a task, so that a silence does not interrupt them."""
+
+    def __init__(self, events: Events) -> None:
+        self._events = events
+        self.following = asyncio.ensure_future(anext(events))
+
+    def advance(self) -> None:
+        self.following = asyncio.ensure_future(anext(self._events))
+
+    async def end(self) -> None:
+        self.following.cancel()
+        await asyncio.gather(self.following, return_exceptions=True)
+        await self._events.aclose()
+
+
+async def _written(request: Request, source: _Source) -> AsyncGenerator[bytes]:
     caller, gateway = caller_of(request), gateway_of(request)
     try:
         yield b": zmesh\n\n"
         while request.method != "HEAD":  # a HEAD response has no content, and the connection waits for its end
-            waiting: set[asyncio.Future[Any]] = {following, gateway.closing}
+            waiting: set[asyncio.Future[Any]] = {source.following, gateway.closing}
             done, _ = await asyncio.wait(waiting, timeout=SILENCE_S, return_when=asyncio.FIRST_COMPLETED)
             caller.check_valid()
             if gateway.closing in done:
-                return
+                break
             if not done:
                 yield b":\n\n"
                 continue
             try:
-                name, data = following.result()
+                name, data = source.following.result()
             except StopAsyncIteration:
                 yield _event("end", {})
-                return
+                break
             yield _event(name, data)
-            following = asyncio.ensure_future(anext(events))
+            source.advance()
     except NetworkError as error:
         yield _event("error", {"error": type(error).__name__, "text": str(error)})
-    finally:
-        await _end(events, following)
-
-
-async def _end(events: Events, following: asyncio.Future[tuple[str, object]]) -> None:
-    """Close the events, and cancel ``following``, the pending next event."""
-    following.cancel()
-    with contextlib.suppress(asyncio.CancelledError, StopAsyncIteration, NetworkError):
-        await following
-    await events.aclose()
+    await source.end()  # before the caller sees the end of the response
 
 
 def _event(name: str, data: object) -> bytes:

@@ -16,6 +16,7 @@ from starlette.types import Send
 from zmesh import AgentMessage, UsageError
 from zmesh.gateway.protocol import Codec, Line, PublishedOp
 from zmesh.interfaces import HandledElsewhere
+from zmesh.process.tasks import Tasks
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
 SENT_TOGETHER_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
@@ -35,7 +36,8 @@ class ClientError(HandledElsewhere):
 class ResumeBuffer:
     """The ops for a client that it has not acknowledged yet. A new connection continues after the last received one."""
 
-    def __init__(self, codec: Codec) -> None:
+    def __init__(self, codec: Codec, tasks: Tasks) -> None:
+        self._tasks = tasks
         self._message = codec.message
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[Line] = deque()
@@ -75,7 +77,7 @@ class ResumeBuffer:
     def _flush_soon(self) -> None:
         outlet = self._outlet
         if outlet is not None and not outlet.is_busy and outlet.flushing is None:
-            outlet.flushing = self._loop.create_task(self.flush())
+            outlet.flushing = self._tasks.spawn(self.flush())
 
     async def flush(self) -> None:
         """Send the waiting ops, unless another task is sending them."""

@@ -8,6 +8,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from zmesh.gateway.nesting import TOO_DEEP
+
 T = TypeVar("T")
 
 # A whole pair of surrogates, a single one, or any other escape, so that an escaped backslash is skipped with its pair.
@@ -16,6 +18,15 @@ _ESCAPES: Final = re.compile(r"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(u[dD][89a-
 
 def decode_json(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
     """Decode JSON, with U+FFFD for each half of a character. Raises ``msgspec.DecodeError``."""
+    try:
+        return _with_whole_characters(decode, text)
+    except RecursionError:
+        raise msgspec.DecodeError(f"the JSON is {TOO_DEEP}") from None
+    except UnicodeError as error:
+        raise msgspec.DecodeError(f"the JSON is not in UTF-8: {error}") from None
+
+
+def _with_whole_characters(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
     try:
         return decode(text)
     except msgspec.DecodeError:

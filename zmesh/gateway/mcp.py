@@ -6,115 +6,204 @@ It supports the current version, and earlier ones that begin with ``initialize``
 
 from __future__ import annotations
 
+import asyncio
 from codecs import BOM_UTF8
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Final, Protocol
 
 import msgspec
 
 from zmesh.errors import NetworkError
 from zmesh.gateway.halves import decode_json
+from zmesh.gateway.nesting import outline
+from zmesh.process.tasks import Tasks, is_cancelled
 from zmesh.version import __version__
 
 CURRENT: Final = "2026-07-28"
 WITH_INITIALIZE: Final = ("2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05")
+SUPPORTED: Final = (CURRENT, *WITH_INITIALIZE)
+WITH_BATCHES: Final = ("2025-03-26", "2024-11-05")
+MOST_BATCHED: Final = 100  # messages in one batch
 VERSION: Final = "io.modelcontextprotocol/protocolVersion"
+CAPABILITIES: Final = "io.modelcontextprotocol/clientCapabilities"
+TRACE_FIELDS: Final = ("traceparent", "tracestate", "baggage")  # of ``_meta``
 SERVER: Final = "io.modelcontextprotocol/serverInfo"
 ABOUT: Final = {"name": "zmesh", "version": __version__}
 INSTRUCTIONS: Final = (
     "You are an agent of a mesh, with other agents: programs, services and assistants on several machines. See who is "
     "there with 'who', and read your messages now and then: others may wait for your answer."
 )
-UNSUPPORTED_VERSION, UNKNOWN_METHOD, INVALID_REQUEST, NOT_JSON = -32022, -32601, -32600, -32700
+NOT_JSON, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL_ERROR = -32700, -32600, -32601, -32602, -32603
+UNSUPPORTED_VERSION: Final = -32022
 
+Id = str | int | float
+Message = dict[str, Any]  # a request or a notification of the assistant
 Notify = Callable[[dict[str, object]], None]  # sends a notification to the assistant
 Progress = Callable[[float, str], None]  # reports progress, as a growing number and as text
+
+
+class ToolRequest(msgspec.Struct, frozen=True, eq=False):
+    """One call of a tool."""
+
+    name: str
+    arguments: dict[str, Any]
+    message: Message  # that has asked for it
+    progress: Progress
+    trace_headers: dict[str, str]
+    began: float  # by the loop's clock; minus infinity in a batch, whose answers wait for each other
 
 
 class Toolbox(Protocol):
     """The tools of an assistant."""
 
+    tasks: Tasks
+
     def described(self) -> Sequence[dict[str, object]]:
         """The tools, in the format of ``tools/list``."""
 
-    async def run(self, name: str, arguments: dict[str, Any], progress: Progress) -> str:
-        """Run a tool. Returns the text for the assistant. Raises ``NetworkError``."""
+    async def run(self, call: ToolRequest) -> str:
+        """Run a tool. Returns the text for the assistant. Raises ``NetworkError``, ``RpcError``."""
 
 
 class RpcError(Exception):
     """The error response to a request that cannot be served."""
 
-    def __init__(self, code: int, message: str, data: object = None) -> None:
+    def __init__(self, code: int, message: str, data: object = None, *, request: Id | None = None) -> None:
         super().__init__(message)
         self.error = {"code": code, "message": message} | ({} if data is None else {"data": data})
+        self._request = request
+
+    def response(self, request: Id | None = None) -> dict[str, object]:
+        """It has no id if that of the request is unknown: the protocol does not allow null."""
+        request = self._request if request is None else request
+        return {"jsonrpc": "2.0", **({} if request is None else {"id": request}), "error": self.error}
 
 
-def read(data: bytes) -> dict[str, Any] | None:
-    """Parse a message of a client. Returns None for a response, because this server sends no requests.
+class Received(msgspec.Struct, frozen=True):
+    """One message of a client, or a batch. Responses are left out, because this server sends no requests."""
 
-    Raises ``RpcError``.
-    """
+    is_batch: bool
+    requests: list[Message] = []
+    cancelled: list[Id] = []  # the requests that the assistant has given up
+    errors: list[dict[str, object]] = []  # the responses to the invalid parts of a batch
+
+
+def read(data: bytes, version: str = "") -> Received:
+    """Parse what a client has sent. ``version`` is the one that the transport names, if any. Raises ``RpcError``."""
+    data = data.removeprefix(BOM_UTF8)  # some shells put it before piped text
     try:
-        message = decode_json(msgspec.json.decode, data.removeprefix(BOM_UTF8))  # some shells put it before piped text
+        content = decode_json(msgspec.json.decode, data)
     except msgspec.DecodeError as error:
-        raise RpcError(NOT_JSON, str(error)) from None
+        raise RpcError(NOT_JSON, str(error), request=_id_in(outline(data), "id")) from None
+    received = Received(isinstance(content, list))
+    if not received.is_batch:
+        _add(received, content)
+        return received
+    if version and version not in WITH_BATCHES:
+        raise RpcError(INVALID_REQUEST, f"the version {version!r:.80} has no batches: send one message at a time")
+    if not 0 < len(content) <= MOST_BATCHED:
+        raise RpcError(INVALID_REQUEST, f"a batch has 1 to {MOST_BATCHED} messages, not {len(content)}")
+    for part in content:
+        try:
+            _add(received, part)
+        except RpcError as error:
+            received.errors.append(error.response())
+    return received
+
+
+def _add(received: Received, message: object) -> None:
     if not isinstance(message, dict):
         raise RpcError(INVALID_REQUEST, "a message is one JSON object")
-    if not isinstance(message.get("method"), str):
-        return None
-    if not isinstance(message.get("id", 0), str | int | float):
+    method, request, params = message.get("method"), _id_in(message, "id"), _object_in(message, "params")
+    if not isinstance(method, str):
+        if "result" not in message and "error" not in message:
+            raise RpcError(INVALID_REQUEST, "a request has a method, which is a text", request=request)
+    elif request is not None:
+        received.requests.append({"id": request, "method": method, "params": params, "is_batched": received.is_batch})
+    elif "id" in message:
         raise RpcError(INVALID_REQUEST, "the id of a request is a text or a number")
-    params = message.get("params")
-    return {**message, "params": params if isinstance(params, dict) else {}}
+    elif method == "notifications/cancelled" and (given_up := _id_in(params, "requestId")) is not None:
+        received.cancelled.append(given_up)
 
 
-def cancelled_by(message: dict[str, Any]) -> str | int | float | None:
-    """The id of the request that this message cancels; None for every other message."""
-    request = message["params"].get("requestId") if message["method"] == "notifications/cancelled" else None
-    return request if isinstance(request, str | int | float) else None
+def _id_in(fields: dict[str, Any], name: str) -> Id | None:
+    found = fields.get(name)
+    return found if type(found) in (str, int, float) else None
 
 
-def error_response(request: object, error: RpcError) -> dict[str, object]:
-    return {"jsonrpc": "2.0", "id": request, "error": error.error}
+def _object_in(fields: dict[str, Any], name: str) -> dict[str, Any]:
+    found = fields.get(name)
+    return found if isinstance(found, dict) else {}
 
 
-async def respond(toolbox: Toolbox, message: dict[str, Any], notify: Notify) -> dict[str, object]:
-    """Serve a request, and return its response. ``notify`` gets the notifications before it."""
-    request, method, params = message["id"], message["method"], message["params"]
-    try:
-        result = {"resultType": "complete", **await _result(toolbox, method, params, notify)}
-        return {"jsonrpc": "2.0", "id": request, "result": result}
-    except RpcError as error:
-        return error_response(request, error)
+def meta_of(message: Message) -> dict[str, Any]:
+    """What a request says about itself and its client."""
+    return _object_in(message["params"], "_meta")
 
 
-async def _result(toolbox: Toolbox, method: str, params: dict[str, Any], notify: Notify) -> dict[str, object]:
-    meta = params.get("_meta")
-    meta = meta if isinstance(meta, dict) else {}
-    spoken = meta.get(VERSION, CURRENT)
+def check(message: Message, version: str = "") -> bool:
+    """Check a request against its version, and return whether that is the current one. Raises ``RpcError``.
+
+    ``version`` is the one that the transport names, if any.
+    """
+    method, meta = message["method"], meta_of(message)
+    is_implied = version == CURRENT or (not version and (CAPABILITIES in meta or method == "server/discover"))
+    spoken = meta.get(VERSION, CURRENT if is_implied else version or WITH_INITIALIZE[0])
+    if not isinstance(spoken, str):
+        raise RpcError(INVALID_PARAMS, f"{VERSION} in _meta is a text, such as {CURRENT}")
+    if spoken not in SUPPORTED:
+        versions = {"supported": SUPPORTED, "requested": spoken}
+        raise RpcError(UNSUPPORTED_VERSION, f"this server speaks {CURRENT}, not {spoken!r:.80}", versions)
     if spoken != CURRENT:
-        supported = {"supported": [CURRENT], "requested": spoken}
-        raise RpcError(UNSUPPORTED_VERSION, f"this server speaks {CURRENT}, not {spoken}", supported)
+        return False
+    if method in ("initialize", "ping"):
+        raise RpcError(UNKNOWN_METHOD, f"the version {CURRENT} has no method {method!r}: call server/discover")
+    if version in ("", CURRENT) and not (VERSION in meta and isinstance(meta.get(CAPABILITIES), dict)):
+        raise RpcError(INVALID_PARAMS, f"a request of {CURRENT} has {VERSION} and {CAPABILITIES} in its _meta")
+    return True
+
+
+async def respond(toolbox: Toolbox, message: Message, notify: Notify, version: str = "") -> dict[str, object]:
+    """Serve a request, and return its response. ``notify`` gets the notifications before it."""
+    try:
+        is_current = check(message, version)
+        result = await _result(toolbox, message, notify, is_current=is_current)
+    except RpcError as error:
+        return error.response(message["id"])
+    except (Exception, asyncio.CancelledError) as error:
+        if is_cancelled():
+            raise
+        toolbox.tasks.failed("a request of an assistant", error)
+        return RpcError(INTERNAL_ERROR, f"{type(error).__name__}: the server's log has more").response(message["id"])
+    if is_current:
+        result = {"resultType": "complete", **result, "_meta": {SERVER: ABOUT}}
+    return {"jsonrpc": "2.0", "id": message["id"], "result": result}
+
+
+async def _result(toolbox: Toolbox, message: Message, notify: Notify, *, is_current: bool) -> dict[str, object]:
+    method = message["method"]
+    able = {"capabilities": {"tools": {}}, "instructions": INSTRUCTIONS}
     lasting = {"ttlMs": 0, "cacheScope": "private"}
     if method == "server/discover":
-        able = {"supportedVersions": [CURRENT], "capabilities": {"tools": {}}, "instructions": INSTRUCTIONS}
-        return {**able, **lasting, "_meta": {SERVER: ABOUT}}
+        return {"resultType": "complete", "supportedVersions": SUPPORTED, **able, **lasting, "_meta": {SERVER: ABOUT}}
     if method == "initialize":
-        asked = params.get("protocolVersion")
+        asked = message["params"].get("protocolVersion")
         version = asked if asked in WITH_INITIALIZE else WITH_INITIALIZE[0]
-        able = {"capabilities": {"tools": {}}, "serverInfo": ABOUT, "instructions": INSTRUCTIONS}
-        return {"protocolVersion": version, **able}
+        return {"protocolVersion": version, "serverInfo": ABOUT, **able}
     if method == "ping":
         return {}
     if method == "tools/list":
-        return {"tools": list(toolbox.described()), **lasting}
+        return {"tools": list(toolbox.described()), **(lasting if is_current else {})}
     if method == "tools/call":
-        return await _call(toolbox, params, meta.get("progressToken"), notify)
-    raise RpcError(UNKNOWN_METHOD, f"there is no method {method!r} here")
+        return await _call(toolbox, message, notify)
+    raise RpcError(UNKNOWN_METHOD, f"there is no method {method!r:.80} here")
 
 
-async def _call(toolbox: Toolbox, params: dict[str, Any], token: object, notify: Notify) -> dict[str, object]:
-    """Run a tool, and return its text. An error is returned as text too, so that the assistant can react to it."""
+async def _call(toolbox: Toolbox, message: Message, notify: Notify) -> dict[str, object]:
+    """Run a tool, and return its text. Its error is returned as text too, so that the assistant can react to it."""
+    params, meta = message["params"], meta_of(message)
+    token = _id_in(meta, "progressToken")
 
     def report(progress: float, text: str) -> None:
         if token is not None:
@@ -123,9 +212,11 @@ async def _call(toolbox: Toolbox, params: dict[str, Any], token: object, notify:
 
     name, arguments = params.get("name"), params.get("arguments") or {}
     if not isinstance(name, str) or not isinstance(arguments, dict):
-        raise RpcError(INVALID_REQUEST, "a call has the name of a tool, and an object of arguments")
+        raise RpcError(INVALID_PARAMS, "a call has the name of a tool, and an object of arguments")
+    headers = {field: meta[field] for field in TRACE_FIELDS if isinstance(meta.get(field), str)}
+    began = -inf if message.get("is_batched") else asyncio.get_running_loop().time()
     try:
-        text, has_failed = await toolbox.run(name, arguments, report), False
+        text, has_failed = await toolbox.run(ToolRequest(name, arguments, message, report, headers, began)), False
     except NetworkError as error:
         text, has_failed = str(error), True
     return {"content": [{"type": "text", "text": text}], "isError": has_failed}

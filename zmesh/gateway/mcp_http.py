@@ -12,36 +12,37 @@ import base64
 import binascii
 import contextlib
 import secrets
-from collections.abc import AsyncGenerator, Callable
-from typing import Any, Final
+from collections.abc import AsyncGenerator
+from typing import Final
 
 import msgspec
 from starlette.requests import Request
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import Response
 from starlette.routing import Route
 
 from zmesh import Agent, NetworkError
 from zmesh.gateway.access import Caller, Gateway, caller_of, gateway_of
 from zmesh.gateway.assistant import Assistant
-from zmesh.gateway.events import SILENCE_S
+from zmesh.gateway.events import SILENCE_S, EventResponse, while_wanted
 from zmesh.gateway.mcp import (
     CURRENT,
-    INVALID_REQUEST,
     UNKNOWN_METHOD,
-    UNSUPPORTED_VERSION,
     VERSION,
+    WITH_BATCHES,
     WITH_INITIALIZE,
+    Message,
+    Received,
     RpcError,
-    cancelled_by,
-    error_response,
+    check,
+    meta_of,
     read,
     respond,
 )
-from zmesh.gateway.rest import answer, body_of, while_wanted
+from zmesh.gateway.rest import answer, body_of
 
 SESSION: Final = "mcp-session-id"  # only distinguishes the requests of programs with the same token
 WRONG_HEADER: Final = -32020
-STATUS: Final = {INVALID_REQUEST: 400, UNKNOWN_METHOD: 404}  # of errors, in the current version
+UNNAMED: Final = WITH_BATCHES[0]  # the version of a request whose header names none
 
 Key = tuple[str, str, object]  # of a request: its token, session and id
 
@@ -53,7 +54,7 @@ class Assistants:
         self._gateway = gateway
         self._known: dict[str, tuple[Caller, Assistant, Agent]] = {}  # by the names of their tokens
         self._entering = asyncio.Lock()
-        self._open: dict[Key, ToolCall] = {}
+        self._open: dict[Key, asyncio.Task[None]] = {}
 
     async def of(self, caller: Caller, groups: list[str]) -> Assistant:
         """The assistant with this token, which also joins these groups. Raises ``NetworkError``."""
@@ -75,10 +76,10 @@ class Assistants:
         self._gateway.leave_in_time(caller, agent)
         return assistant
 
-    def begin(self, key: Key, assistant: Assistant, message: dict[str, Any]) -> ToolCall:
-        """Start a tool."""
-        call = self._open[key] = ToolCall(assistant, message, lambda: self._open.pop(key, None))
-        return call
+    def note(self, key: Key, task: asyncio.Task[None]) -> None:
+        """Remember the task that serves a request, until it ends or a later request has the same id."""
+        self._open[key] = task
+        task.add_done_callback(lambda _: self._open.get(key) is task and self._open.pop(key))
 
     def cancel(self, key: Key) -> None:
         """Cancel a request that the assistant has given up."""
@@ -86,58 +87,54 @@ class Assistants:
             self._open[key].cancel()
 
 
-class ToolCall:
-    """A running tool, with its notifications and its answer."""
+class Answers:
+    """The requests of one POST while they are served, with their notifications and responses."""
 
-    def __init__(self, assistant: Assistant, message: dict[str, Any], end: Callable[[], object]) -> None:
-        self._assistant, self._message, self._end = assistant, message, end
-        self._told: asyncio.Queue[dict[str, object] | None] = asyncio.Queue()
-        self._task = asyncio.ensure_future(self._work())
+    def __init__(self, assistant: Assistant, received: Received, version: str) -> None:
+        self._assistant, self._version, self._requests = assistant, version, received.requests
+        self._told: asyncio.Queue[dict[str, object] | None] = asyncio.Queue()  # None: a request has ended
+        for error in received.errors:
+            self._told.put_nowait(error)
+        self.tasks = [assistant.tasks.spawn(self._serve(message)) for message in received.requests]
+        for task in self.tasks:
+            task.add_done_callback(lambda _: self._told.put_nowait(None))
+        self._left = len(self.tasks)
+        self._have_arrived = False
 
-    async def _work(self) -> None:
-        try:
-            self._told.put_nowait(await respond(self._assistant, self._message, self._told.put_nowait))
-        finally:
-            self._told.put_nowait(None)
-
-    def cancel(self) -> None:
-        self._task.cancel()
+    async def _serve(self, message: Message) -> None:
+        self._told.put_nowait(await respond(self._assistant, message, self._told.put_nowait, self._version))
 
     async def events(self) -> AsyncGenerator[bytes, None]:
-        """Yield the notifications and then the answer, unless the request was cancelled."""
-        has_arrived = False
-        try:
-            while not has_arrived:
-                try:
-                    async with asyncio.timeout(SILENCE_S):
-                        told = await self._told.get()
-                except TimeoutError:
-                    yield b":\n\n"
-                    continue
-                if told is None:
-                    return
-                yield b"event: message\ndata: %b\n\n" % msgspec.json.encode(told)
-                has_arrived = "id" in told
-        finally:
-            self._close(has_arrived=has_arrived)
+        """Yield the notifications and the responses. A request that was cancelled has no response."""
+        unanswered = [message["id"] for message in self._requests]
+        while self._left:
+            try:
+                async with asyncio.timeout(SILENCE_S):
+                    told = await self._told.get()
+            except TimeoutError:
+                yield b":\n\n"
+                continue
+            if told is None:
+                self._left -= 1
+                continue
+            yield b"event: message\ndata: %b\n\n" % msgspec.json.encode(told)
+            if told.get("id") in unanswered:
+                unanswered.remove(told["id"])
+            self._have_arrived = not unanswered
 
-    async def response(self) -> dict[str, object]:
-        """Wait for the answer, without notifications."""
-        has_arrived = False
-        try:
-            while (told := await self._told.get()) is not None:
-                if "id" in told:
-                    has_arrived = True
-                    return told
-            return {}
-        finally:
-            self._close(has_arrived=has_arrived)
+    async def responses(self) -> list[dict[str, object]]:
+        """Wait for the responses, without notifications."""
+        await asyncio.wait(self.tasks)
+        self._have_arrived = True
+        told = [self._told.get_nowait() for _ in range(self._told.qsize())]
+        return [each for each in told if each is not None and "method" not in each]
 
-    def _close(self, *, has_arrived: bool) -> None:
-        self._task.cancel()
-        self._end()
-        if not has_arrived and self._message["params"].get("name") == "read":
-            self._assistant.inbox.take_back()
+    async def close(self) -> None:
+        """Cancel what still runs. Messages that were read, and have not reached the assistant, come again."""
+        for task, message in zip(self.tasks, self._requests, strict=True):
+            task.cancel()
+            if not self._have_arrived:
+                self._assistant.inbox.take_back(message)
 
 
 def _assistants_of(request: Request) -> Assistants:
@@ -149,55 +146,61 @@ def _assistants_of(request: Request) -> Assistants:
 
 
 async def receive(request: Request) -> Response:
-    """Handle a message of an assistant."""
+    """Handle a message of an assistant, or a batch."""
+    version = request.headers.get("mcp-protocol-version", UNNAMED)
     try:
-        message = read(await body_of(request))
-        if message is not None and "id" in message:
-            _check_headers(request, message)
+        received = read(await body_of(request), version)
     except RpcError as error:
-        return answer(error_response(None, error), 400)
+        return answer(error.response(), 400)
+    if version not in WITH_INITIALIZE and received.requests:  # these versions have no batches
+        try:
+            _check_headers(request, received.requests[0], version)
+        except RpcError as error:
+            status = 404 if error.error["code"] == UNKNOWN_METHOD else 400
+            return answer(error.response(received.requests[0]["id"]), status)
     caller, assistants = caller_of(request), _assistants_of(request)
     session = request.headers.get(SESSION, "")
-    if message is None or "id" not in message:
-        if message is not None:
-            assistants.cancel((caller.name, session, cancelled_by(message)))
-        return Response(status_code=202)
-    assistant = await assistants.of(caller, request.query_params.getlist("group"))
-    if message["method"] != "tools/call":
-        return _answer(request, message, await respond(assistant, message, lambda _: None))
-    call = assistants.begin((caller.name, session, message["id"]), assistant, message)
-    if "text/event-stream" in request.headers.get("accept", ""):
-        return StreamingResponse(call.events(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
-    return answer(await while_wanted(request, call.response()))
-
-
-def _answer(request: Request, message: dict[str, Any], response: dict[str, object]) -> Response:
-    error = response.get("error")
-    is_current = request.headers.get("mcp-protocol-version") == CURRENT
-    made = answer(response, STATUS.get(error["code"], 200) if isinstance(error, dict) and is_current else 200)
-    if message["method"] == "initialize":
+    for given_up in received.cancelled:
+        assistants.cancel((caller.name, session, given_up))
+    if not received.requests:
+        return answer(received.errors, 400) if received.errors else Response(status_code=202)
+    for _ in received.requests[1:]:
+        gateway_of(request).load.count(caller.name)
+    answers = Answers(await assistants.of(caller, request.query_params.getlist("group")), received, version)
+    for message, task in zip(received.requests, answers.tasks, strict=True):
+        assistants.note((caller.name, session, message["id"]), task)
+    methods = [message["method"] for message in received.requests]
+    if "tools/call" in methods and "text/event-stream" in request.headers.get("accept", ""):
+        return EventResponse(answers.events(), answers.close)
+    try:
+        responses = await while_wanted(request, answers.responses())
+    finally:
+        await answers.close()
+    made = _answer(responses, version, is_batch=received.is_batch)
+    if "initialize" in methods:
         made.headers[SESSION] = secrets.token_hex(16)
     return made
 
 
-def _check_headers(request: Request, message: dict[str, Any]) -> None:
-    """Raise ``RpcError`` if the headers, which proxies rely on, contradict the message."""
-    version = request.headers.get("mcp-protocol-version")
-    if version is None or version in WITH_INITIALIZE:
-        return
-    if version != CURRENT:
-        supported = {"supported": [CURRENT, *WITH_INITIALIZE], "requested": version}
-        raise RpcError(UNSUPPORTED_VERSION, f"this server speaks {CURRENT}, not {version!r:.80}", supported)
-    params, meta = message["params"], message["params"].get("_meta")
-    said = {
-        "mcp-protocol-version": meta.get(VERSION) if isinstance(meta, dict) else None,
-        "mcp-method": message["method"],
-    }
+def _answer(responses: list[dict[str, object]], version: str, *, is_batch: bool) -> Response:
+    if not responses:  # all requests were cancelled
+        return Response(status_code=202) if is_batch else answer({})
+    error = responses[0].get("error")
+    is_unknown = version == CURRENT and isinstance(error, dict) and error["code"] == UNKNOWN_METHOD
+    return answer(responses if is_batch else responses[0], 404 if is_unknown else 200)
+
+
+def _check_headers(request: Request, message: Message, version: str) -> None:
+    """Raise ``RpcError`` if the request is invalid, or if the headers, which proxies rely on, contradict it."""
+    said = {"mcp-protocol-version": meta_of(message).get(VERSION, version), "mcp-method": message["method"]}
     if message["method"] == "tools/call":
-        said["mcp-name"] = params.get("name")
+        said["mcp-name"] = message["params"].get("name")
     for header, value in said.items():
         if _decoded(request.headers.get(header, "")) != value:
             raise RpcError(WRONG_HEADER, f"the header {header} does not match the message")
+        if version != CURRENT:  # nobody knows which other headers that version has
+            break
+    check(message, version)
 
 
 def _decoded(value: str) -> str:

@@ -114,7 +114,9 @@ def operation(
 
 # -- OpenAPI -----------------------------------------------------------------------------------------------------------
 
-_BYTES: Final[Mapping[str, object]] = {"*/*": {"schema": {}}}
+# Generators of clients skip the media type */*, and take the first one that they know.
+_BYTES: Final[Mapping[str, object]] = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_PAYLOAD: Final = {**_BYTES, "text/plain": {"schema": {"type": "string"}}, "application/json": {"schema": {}}}
 _COMPONENTS: Final = "#/components/schemas/{name}"
 
 
@@ -125,6 +127,7 @@ def description(operations: Iterable[Operation]) -> dict[str, object]:
     for each in operations:
         types |= dict.fromkeys(each.answer.values() if isinstance(each.answer, Mapping) else [each.answer])
     schemas, components = msgspec.json.schema_components(tuple(types), ref_template=_COMPONENTS)
+    _loosen_tuples([schemas, components])
     schema_of = dict(zip(types, schemas, strict=True))
     paths: dict[str, dict[str, object]] = {}
     for each in operations:
@@ -140,6 +143,17 @@ def description(operations: Iterable[Operation]) -> dict[str, object]:
         "components": {"schemas": components, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         "security": [{"token": []}],
     }
+
+
+def _loosen_tuples(part: object) -> None:
+    """Remove ``items: false``, which generators of clients cannot read. ``maxItems`` says the same."""
+    if isinstance(part, dict):
+        if part.get("items") is False:
+            del part["items"]
+        part = list(part.values())
+    if isinstance(part, list | tuple):
+        for each in part:
+            _loosen_tuples(each)
 
 
 def _described(each: Operation, path: str, schema_of: Mapping[Any, Any], components: Mapping[str, Any]) -> object:
@@ -173,7 +187,8 @@ def _described(each: Operation, path: str, schema_of: Mapping[Any, Any], compone
 
 def _content(answer: Any, schema_of: Mapping[Any, Any]) -> object:
     if answer is Payload:
-        return _BYTES
-    if isinstance(answer, Mapping):  # OpenAPI 3.1 cannot describe events, so this lists the types of their data
-        return {"text/event-stream": {"schema": {"oneOf": [schema_of[each] for each in answer.values()]}}}
+        return _PAYLOAD
+    if isinstance(answer, Mapping):  # OpenAPI 3.1 cannot describe events, so an extension has the types of their data
+        events = {name: schema_of[each] for name, each in answer.items()}
+        return {"text/event-stream": {"schema": {"type": "string"}, "x-events": events}}
     return {"application/json": {"schema": schema_of[answer]}}

@@ -17,6 +17,7 @@ from msgspec import Struct
 from zmesh import RegistryEventKind
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.gateway.halves import decode_json
+from zmesh.gateway.nesting import TOO_DEEP
 from zmesh.model import AgentNode, Choice, ConsistencyLevel, MessagePriority, NodeInfo
 
 VERSION: Final = 1
@@ -502,7 +503,12 @@ class MsgpackCodec:
         return self._encode(op)
 
     def decode(self, line: Line) -> FromClient:
-        return self._decode(cast("bytes", line))  # ``split`` returns bytes
+        try:
+            return self._decode(cast("bytes", line))  # ``split`` returns bytes
+        except RecursionError:
+            raise msgspec.DecodeError(f"the op is {TOO_DEEP}") from None
+        except UnicodeError as error:
+            raise msgspec.DecodeError(f"a text of the op is not in UTF-8: {error}") from None
 
     def split(self, received: Line) -> Sequence[Line]:
         data = received if isinstance(received, bytes) else received.encode()
@@ -512,6 +518,8 @@ class MsgpackCodec:
         while begin < len(data):
             try:
                 unpacker.skip()
+            except msgpack.StackError:
+                raise msgspec.DecodeError(f"the op at byte {begin} is {TOO_DEEP}") from None
             except (msgpack.OutOfData, ValueError) as error:
                 raise msgspec.DecodeError(f"there is no complete MessagePack object at byte {begin}") from error
             lines.append(data[begin : unpacker.tell()])

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Iterator
+from collections import deque
+from collections.abc import Iterator
 from http import HTTPStatus
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
-from starlette.requests import ClientDisconnect, Request
+from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
@@ -31,13 +32,12 @@ from zmesh import (
     UsageError,
 )
 from zmesh.gateway.access import NoSuchKey, ValueChanged, caller_of, gateway_of
-from zmesh.gateway.events import Events, streamed
+from zmesh.gateway.events import Events, streamed, while_wanted
 from zmesh.gateway.limits import MIB, Body
+from zmesh.gateway.nesting import for_json
 from zmesh.gateway.operations import OPERATIONS, Payload, Terms, description, operation
 from zmesh.model import destination, payload_fields
 from zmesh.security import Act
-
-T = TypeVar("T")
 
 Seconds = Annotated[float, Meta(gt=0)]
 PART_S: Final = 30.0  # the longest pause between two parts of a payload
@@ -69,7 +69,7 @@ def payload_answer(request: Request, payload: bytes, headers: dict[str, str] | N
             media_type = "application/json"
     except UnicodeDecodeError:
         media_type = "application/octet-stream"
-    except msgspec.DecodeError:
+    except (msgspec.DecodeError, RecursionError):
         pass
     return Response(payload, headers=headers, media_type=media_type)
 
@@ -93,26 +93,6 @@ async def body_of(request: Request) -> bytes:
     except TimeoutError:
         raise UsageError(f"the rest of the payload did not arrive: nothing came for {PART_S:g} s") from None
     return bytes(parts)
-
-
-async def while_wanted(request: Request, work: Awaitable[T]) -> T:
-    """Await work only while the caller is connected. The body must have been read. Raises ``ClientDisconnect``."""
-    leaving = asyncio.ensure_future(request.receive())
-    try:
-        async with asyncio.timeout(None) as limit:
-
-            def stop(_: object) -> None:
-                limit.reschedule(0.0)
-
-            leaving.add_done_callback(stop)
-            try:
-                return await work
-            finally:
-                leaving.remove_done_callback(stop)
-    except TimeoutError:
-        raise ClientDisconnect from None
-    finally:
-        leaving.cancel()
 
 
 # -- nodes and agents --------------------------------------------------------------------------------------------------
@@ -256,9 +236,9 @@ async def send(request: Request, terms: SendTerms) -> Response:
     priority = MessagePriority[terms.priority.upper()]
     receipt = await agent.send(to, payload, priority=priority, ttl_ms=terms.ttl_ms, durable=terms.durable)
     if terms.until == "delivered":
-        await receipt.delivered(terms.timeout_s)
+        await while_wanted(request, receipt.delivered(terms.timeout_s))
     elif terms.until == "handled":
-        await receipt.handled(terms.timeout_s)
+        await while_wanted(request, receipt.handled(terms.timeout_s))
     return answer(Sent(receipt.message_id), 202)
 
 
@@ -314,33 +294,39 @@ async def listen(request: Request, terms: ListenTerms) -> Response:
 
 async def _heard(request: Request, group: str, terms: ListenTerms) -> Events:
     network, missed, size = gateway_of(request).network, 0, 0
-    waiting: asyncio.Queue[AgentMessage] = asyncio.Queue()
+    waiting: deque[AgentMessage] = deque()
+    news = asyncio.Event()
 
     def take(message: AgentMessage) -> None:
         """Queue a message and drop the oldest ones, because publishers must not wait for a browser."""
         nonlocal missed, size
         size += len(message.payload)
-        while waiting.qsize() >= AHEAD or (size > AHEAD_BYTES and not waiting.empty()):
-            size -= len(waiting.get_nowait().payload)
+        while len(waiting) >= AHEAD or (size > AHEAD_BYTES and waiting):
+            size -= len(waiting.popleft().payload)
             missed += 1
-        waiting.put_nowait(message)
+        waiting.append(message)
+        news.set()
 
     def miss(gap: MissedMessages) -> None:
         nonlocal missed
         missed += gap.count
+        news.set()
 
     agent = await network.register_agent(handler=take, metadata={"kind": "gateway"})
     try:
         agent.on_missed(miss)
         await agent.join_group(group, last=terms.last, last_values=terms.last_values)
         while True:
-            message = await waiting.get()
-            size -= len(message.payload)
+            await news.wait()
             caller_of(request).check(Act.SUBSCRIBE, group)  # the policy may have changed
             if missed:
                 count, missed = missed, 0
                 yield "missed", Missed(count)
-            yield "message", _told(message)
+            elif waiting:
+                size -= len(waiting[0].payload)
+                yield "message", _told(waiting.popleft())
+            if not (missed or waiting):
+                news.clear()
     finally:
         with contextlib.suppress(NetworkError):  # the network may have been left
             await agent.close()
@@ -407,7 +393,7 @@ class Deleted(msgspec.Struct, frozen=True):
 def _value(key: str, kind: str, value: object) -> Value:
     if isinstance(value, bytes):
         return msgspec.convert({"key": key, "kind": kind, **payload_fields(value)}, Value)
-    return Value(key, kind, msgspec.to_builtins(value))
+    return Value(key, kind, for_json(value))
 
 
 @operation("GET", "/v1/state", ListTerms, list[Value])
@@ -435,7 +421,7 @@ async def value(request: Request, terms: StrongTerms) -> Response:
         found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
     if not found:
         raise NoSuchKey(f"there is nothing under {key!r}" + ("" if terms.strong else ", unless it is a strong key"))
-    return payload_answer(request, found[0], headers) if isinstance(found[0], bytes) else answer(found[0])
+    return payload_answer(request, found[0], headers) if isinstance(found[0], bytes) else answer(for_json(found[0]))
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import h11
 import uvicorn
 from msgspec import Struct
 from uvicorn.protocols.http.h11_impl import H11Protocol
@@ -27,6 +28,7 @@ from zmesh.discovery.addresses import is_loopback
 from zmesh.gateway.access import Gateway
 from zmesh.gateway.application import app
 from zmesh.gateway.limits import BUSY_S, Limits
+from zmesh.process.tasks import Tasks
 from zmesh.security import Keystore
 
 logger = logging.getLogger("zmesh.gateway")
@@ -35,6 +37,10 @@ BACKLOG: Final = 1024
 COLLECT_AFTER: Final = 20_000  # net new objects before a garbage collection; Python's default is 700
 LAST_ANSWERS_S: Final = 3  # for unfinished requests when the node stops
 HEADER_S: Final = 10.0  # between the start of a connection and the end of a request's header
+# Between two requests. A proxy must close first, or it sends requests into connections that are closing. nginx and
+# AWS's load balancers keep idle connections for 60 s, Google's for 600 s.
+IDLE_S: Final = 620
+IDLE_STRANGERS: Final = 1000  # idle connections over which no valid token has come; then the oldest is closed
 HELLO_BYTES: Final = 64 * 1024  # limit for a WebSocket's first message, which has the token; later ones may have 16 MiB
 HANDSHAKES: Final = 256  # simultaneous TLS handshakes, at 256 KiB each; further ones wait
 STANDSTILL_S: Final = 120.0  # a connection is closed if the client reads nothing for so long
@@ -59,14 +65,43 @@ class ServerSettings(Struct, frozen=True, kw_only=True):
         return not self.has_tls and not is_loopback(self.host)
 
 
+class IdleConnections:
+    """The connections that wait between two requests, the oldest first. They give way to others."""
+
+    def __init__(self) -> None:
+        self._strangers: dict[asyncio.Transport, None] = {}
+        self._known: dict[asyncio.Transport, None] = {}
+
+    def add(self, transport: asyncio.Transport, *, is_known: bool) -> None:
+        (self._known if is_known else self._strangers)[transport] = None
+        if len(self._strangers) > IDLE_STRANGERS:
+            self.close_one()
+
+    def discard(self, transport: asyncio.Transport) -> None:
+        self._strangers.pop(transport, None)
+        self._known.pop(transport, None)
+
+    def close_one(self) -> bool:
+        """Close the oldest connection, of a stranger if there is one. Returns whether any was idle."""
+        oldest = next(iter(self._strangers or self._known), None)
+        if oldest is not None:
+            self.discard(oldest)
+            oldest.close()
+        return oldest is not None
+
+
 class _Connection(H11Protocol):
     """A connection with a time limit for its request: clients without a token must not use up the node's open files."""
 
-    _silence: asyncio.TimerHandle | None = None
+    def __init__(self, idle: IdleConnections, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._idle = idle
+        self._silence: asyncio.TimerHandle | None = None
+        self._is_known = False  # a request with a valid token has come
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in uvicorn
         super().connection_made(transport)
-        if len(self.connections) > resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2:
+        if len(self.connections) > resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2 and not self._idle.close_one():
             transport.write(b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nContent-Length: 0\r\n\r\n")
             transport.close()
         self._wait_for_request()
@@ -75,19 +110,33 @@ class _Connection(H11Protocol):
         super().data_received(data)
         self._wait_for_request()
 
+    def on_response_complete(self) -> None:
+        self._is_known |= "caller" in self.cycle.scope.get("state", ())
+        super().on_response_complete()
+        self._wait_for_request()
+
     def connection_lost(self, exc: Exception | None) -> None:
+        self._idle.discard(self.transport)
+        self._unset_keepalive_if_required()  # uvicorn leaves its timer to a connection that was reset
         if self._silence is not None:
             self._silence.cancel()
         super().connection_lost(exc)
 
     def _wait_for_request(self) -> None:
-        """Close the connection unless the header of a request arrives in time."""
+        """Close the connection unless a request that has begun, or the first one, has its header in time."""
         is_asking = bool(self.cycle) and not self.cycle.response_complete
         is_here = self.transport.get_protocol() is self  # it has not become a WebSocket
-        if self._silence is not None and (is_asking or not is_here):
+        is_waiting = is_here and not is_asking and not self.transport.is_closing()
+        self._idle.discard(self.transport)
+        if is_waiting and bool(self.cycle) and self.conn.their_state is h11.IDLE and not self.conn.trailing_data[0]:
+            is_waiting = False
+            if self.timeout_keep_alive_task is None:  # the rest of a body has come after the response
+                self.timeout_keep_alive_task = self.loop.call_later(IDLE_S, self.transport.close)
+            self._idle.add(self.transport, is_known=self._is_known)
+        if self._silence is not None and not is_waiting:
             self._silence.cancel()
             self._silence = None
-        elif self._silence is None and not is_asking and is_here:
+        elif self._silence is None and is_waiting:
             self._silence = self.loop.call_later(HEADER_S, self.transport.close)
 
 
@@ -107,8 +156,9 @@ class _WebSocket(WebSocketsSansIOProtocol):
 
 
 class _Server(uvicorn.Server):
-    def __init__(self, config: uvicorn.Config) -> None:
+    def __init__(self, config: uvicorn.Config, tasks: Tasks) -> None:
         super().__init__(config)
+        self._tasks = tasks
         self._accepting: list[asyncio.Task[None]] = []
         self._handshakes: set[asyncio.Task[None]] = set()
 
@@ -119,14 +169,18 @@ class _Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Listen like uvicorn, but limit the TLS handshakes. uvicorn would start any number, and give each a minute."""
         await super().startup(sockets=[])
-        loop, context = asyncio.get_running_loop(), self.config.ssl
-        connect = partial(_Connection, config=self.config, server_state=self.server_state, app_state={})
+        loop, context, idle = asyncio.get_running_loop(), self.config.ssl, IdleConnections()
+        connect = partial(_Connection, idle, config=self.config, server_state=self.server_state, app_state={})
         for each in sockets or []:
             if context is None:
                 self.servers.append(await loop.create_server(connect, sock=each, backlog=BACKLOG))
             else:
                 each.setblocking(False)
-                self._accepting.append(loop.create_task(self._accept(each, context, connect)))
+                accept = partial(self._accept, each, context, connect)
+                self._accepting.append(self._tasks.keep("accepting HTTPS connections", accept))
+
+    async def main_loop(self) -> None:
+        await self._tasks.keep("the HTTP server", super().main_loop)
 
     async def _accept(
         self, listener: socket.socket, context: ssl.SSLContext, connect: Callable[[], _Connection]
@@ -147,7 +201,7 @@ class _Server(uvicorn.Server):
                 logger.warning("no connection can be accepted now, trying again: %s", error)
                 await asyncio.sleep(BUSY_S)
                 continue
-            task = loop.create_task(_shake_hands(accepted, context, connect))
+            task = self._tasks.spawn(_shake_hands(accepted, context, connect))
             self._handshakes.add(task)
             task.add_done_callback(end)
 
@@ -202,14 +256,16 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
             access_log=False,
             server_header=False,
             proxy_headers=False,
+            timeout_keep_alive=IDLE_S,
             timeout_graceful_shutdown=LAST_ANSWERS_S,
         )
         config.load()
-        if settings.has_tls:
-            config.ssl = await stack.enter_async_context(_tls(network, settings))
-        server = _Server(config)
-        task = asyncio.create_task(server.serve(listeners))
         gateway: Gateway = application.state.gateway
+        stack.push_async_callback(gateway.leave)
+        if settings.has_tls:
+            config.ssl = await _tls(gateway, settings)
+        server = _Server(config, gateway.tasks)
+        task = gateway.tasks.spawn(server.serve(listeners), "the HTTP server")
         try:
             url = _url_of(listeners[0], "https" if settings.has_tls else "http")
             info = network.info()
@@ -220,7 +276,6 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
             server.should_exit = True
             await task
             await application.state.sessions.close()
-            await gateway.leave()
 
 
 def _listen(host: str, port: int) -> list[socket.socket]:
@@ -261,20 +316,16 @@ def _url_of(listener: socket.socket, scheme: str) -> str:
 # -- TLS ---------------------------------------------------------------------------------------------------------------
 
 
-@contextlib.asynccontextmanager
-async def _tls(network: AgentNetwork, settings: ServerSettings) -> AsyncIterator[ssl.SSLContext]:
+async def _tls(gateway: Gateway, settings: ServerSettings) -> ssl.SSLContext:
     """Create the context for TLS 1.3, with the user's certificate or one issued and renewed by the mesh's authority."""
+    network = gateway.network
     if settings.certificate is not None:
         report = partial(network.report_incident, IncidentKind.UNUSABLE_CERTIFICATE.value)
-        yield CertificateFiles(settings.certificate, settings.key, report).context
-        return
+        return CertificateFiles(settings.certificate, settings.key, report).context
     issue = _issuer(network)
     certificate = await asyncio.to_thread(issue)
-    renewing = asyncio.create_task(_renew(issue))
-    try:
-        yield CertificateFiles(certificate).context
-    finally:
-        renewing.cancel()
+    gateway.tasks.keep("renewing the gateway's certificate", Renewal(issue).run)
+    return CertificateFiles(certificate).context
 
 
 def _issuer(network: AgentNetwork) -> Callable[[], Path]:
@@ -294,10 +345,20 @@ def _issuer(network: AgentNetwork) -> Callable[[], Path]:
     return lambda: keystore.issue_web_certificate(info.node_id, hosts)
 
 
-async def _renew(issue: Callable[[], Path]) -> None:
-    while True:
-        await asyncio.sleep(RENEWED_S)
-        await asyncio.to_thread(issue)
+class Renewal:
+    """Issues a new certificate each month."""
+
+    def __init__(self, issue: Callable[[], Path], every_s: float = RENEWED_S) -> None:
+        self._issue, self._every_s = issue, every_s
+        self._is_due = False  # stays true after a failure, so that the next attempt does not wait for another month
+
+    async def run(self) -> None:
+        while True:
+            if not self._is_due:
+                await asyncio.sleep(self._every_s)
+            self._is_due = True
+            await asyncio.to_thread(self._issue)
+            self._is_due = False
 
 
 class CertificateFiles:

@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
@@ -20,7 +19,6 @@ from msgspec import Struct
 from zmesh import (
     Agent,
     AgentMessage,
-    AgentNetwork,
     Capability,
     ConcurrentWrites,
     ConsistencyLevel,
@@ -35,7 +33,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.gateway import protocol as op
-from zmesh.gateway.access import Caller, ValueChanged
+from zmesh.gateway.access import Gateway, ValueChanged
 from zmesh.gateway.flow import (
     BUFFER_BYTES,
     GONE,
@@ -47,13 +45,13 @@ from zmesh.gateway.flow import (
     StreamWindow,
     content_of,
 )
+from zmesh.gateway.nesting import for_json, outline
 from zmesh.gateway.protocol import Codec, Line, check_content, check_size
 from zmesh.model import destination, now_ms
+from zmesh.process.tasks import is_cancelled
 from zmesh.security import Act
 
 T = TypeVar("T")
-
-logger = logging.getLogger("zmesh.gateway")
 
 MOST_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
 UNACKNOWLEDGED: Final = 64  # the other side must acknowledge at least after so many ops
@@ -66,31 +64,22 @@ Reply: TypeAlias = Struct | None  # None: the operation has already sent its ans
 class Session:
     """One client: its agent in the mesh, and its open operations. For the network's event loop."""
 
-    def __init__(
-        self,
-        network: AgentNetwork,
-        caller_with: Callable[[str], Caller],
-        token: str,
-        speaker: Agent,
-        codec: Codec,
-        published: PublishedLines,
-    ) -> None:
-        """``caller_with(token)`` returns the owner of a token and its rights. Raises ``NotLetIn``.
-
-        ``speaker`` is the agent that sends for clients without an agent of their own.
-        """
-        self._network = network
-        self._caller_with = caller_with
+    def __init__(self, gateway: Gateway, token: str, speaker: Agent, codec: Codec, published: PublishedLines) -> None:
+        """``speaker`` is the agent that sends for clients without an agent of their own. Raises ``NotLetIn``."""
+        self._network = network = gateway.network
+        self._caller_with = gateway.caller
+        self._background = gateway.tasks
         self._token = token
-        self._caller = caller_with(token)
+        self._caller = gateway.caller(token)
         self._capabilities: tuple[str, ...] = ()
-        self._groups: dict[str, None] = {}  # that the client has joined
+        self._groups: dict[str, str | None] = {}  # that the client has joined, with its queue in each
+        self._is_away = False
+        self._moving = asyncio.Lock()  # held while the agent leaves its queues, or joins them again
         self.codec = codec
         self._published = published
         self._encode = codec.encode
         self._request_timeout_s = network.config.request_timeout_s
-        self._loop = asyncio.get_running_loop()
-        self.buffer = ResumeBuffer(codec)
+        self.buffer = ResumeBuffer(codec, gateway.tasks)
         self.received = 0  # the number of the client's ops
         self._acknowledged = 0  # of those, the acknowledged ones
         self._speaker = speaker
@@ -133,9 +122,27 @@ class Session:
         self._caller, self._token = caller, token
 
     def withdraw(self) -> None:
-        """Stop choosing the client's agent by capability while the client is disconnected."""
+        """Stop choosing the client's agent by capability, and in queues, while the client is disconnected."""
+        self._set_away(is_away=True)
         if self._agent is not None and self._capabilities and self._network.is_joined:
             self._agent.capabilities = ()
+
+    def _set_away(self, *, is_away: bool) -> None:
+        if is_away != self._is_away and any(self._groups.values()):
+            self._background.spawn(self._update_queues())
+        self._is_away = is_away
+
+    async def _update_queues(self) -> None:
+        """The last member of a queue stays, so that the messages wait for its return."""
+        async with self._moving:
+            for group, queue in list(self._groups.items()):
+                if self._agent is None or queue is None or self._groups.get(group) != queue:
+                    continue
+                with suppress(NetworkError):  # the session has ended, or a new policy forbids the group
+                    if not self._is_away:
+                        await self._agent.join_group(group, queue=queue)
+                    elif len(self._network.registry.members((group, queue))) > 1:
+                        await self._agent.leave_group(group)
 
     def resume(self, received: int) -> None:
         """Continue after a reconnection. ``received`` is the number of ops that the client has.
@@ -144,6 +151,7 @@ class Session:
         """
         self.buffer.resume(received)
         self._tell_missed()
+        self._set_away(is_away=False)
         if self._agent is not None and self._agent.capabilities != self._capabilities:
             self._agent.capabilities = self._capabilities
 
@@ -209,7 +217,7 @@ class Session:
             text = f"{MAX_OPEN} requests and subscriptions of this connection are open: wait until one has ended"
             self._tell(op.ErrorOp("TooManyOpen", text, request.id))
         else:
-            self._tasks[request.id] = self._loop.create_task(self._run(request, perform))
+            self._tasks[request.id] = self._background.spawn(self._run(request, perform), "an op of a client")
 
     async def _run(self, request: Any, perform: Callable[[Session, Any], Awaitable[Reply]]) -> None:
         number = request.id
@@ -217,8 +225,10 @@ class Session:
             reply = await perform(self, request)
         except NetworkError as error:
             reply = op.ErrorOp(type(error).__name__, str(error), number)
-        except Exception as error:
-            logger.exception("a client's %s failed", type(request).__name__)
+        except (Exception, asyncio.CancelledError) as error:
+            if is_cancelled():
+                raise
+            self._background.failed(f"a client's {op.word_of(type(request).__name__)}", error)
             reply = op.ErrorOp("InternalError", f"{type(error).__name__}: the gateway's log has more", number)
         finally:
             self._tasks.pop(number, None)
@@ -333,7 +343,7 @@ class Session:
         self._caller.check(Act.SUBSCRIBE, request.group)
         agent = await self.be_agent()
         await agent.join_group(request.group, last=request.last, last_values=request.last_values, queue=request.queue)
-        self._groups[request.group] = None
+        self._groups[request.group] = request.queue
         return op.DoneOp(request.id)
 
     async def _leave(self, request: op.LeaveOp) -> Reply:
@@ -433,8 +443,13 @@ class Session:
     def _progress(self, progress: op.ProgressOp) -> None:
         work = self._works.get(progress.id)
         if work is not None:
-            task = self._loop.create_task(work.message.progress(progress.fraction, progress.text))
-            task.add_done_callback(_note_failure)
+            self._background.spawn(self._pass_on(work.message, progress))
+
+    async def _pass_on(self, message: AgentMessage, progress: op.ProgressOp) -> None:
+        try:
+            await message.progress(progress.fraction, progress.text)
+        except UsageError as error:
+            self._tell(op.ErrorOp("UsageError", f"progress: {error}"))
 
     # -- nodes, agents and shared state --------------------------------------------------------------------------------
 
@@ -479,7 +494,7 @@ class Session:
         value = op.ValueOp(number, key) if found is None else _value_op(number, found)
         others = await self._network.state.contents(key)
         others.pop("versioned", None)
-        value.other = msgspec.to_builtins(others) or None
+        value.other = {kind: for_json(each) for kind, each in others.items()} or None
         return value
 
     async def _put(self, request: op.PutOp) -> Reply:
@@ -560,11 +575,13 @@ def _value_op(number: int, found: DistributedState) -> op.ValueOp:
 def _id_of(line: Line) -> int | None:
     """The client's id of an op that is otherwise invalid. None for an op of a handler, whose id is the gateway's."""
     try:
-        if isinstance(line, str):
-            found = msgspec.json.decode(line, type=_Numbered)
-        else:
+        if isinstance(line, bytes):
             found = msgspec.msgpack.decode(line, type=_Numbered)
-    except msgspec.DecodeError:
+        elif fields := outline(line):
+            found = msgspec.convert(fields, _Numbered)
+        else:  # it is too long for an outline
+            found = msgspec.json.decode(line, type=_Numbered)
+    except (msgspec.DecodeError, RecursionError, UnicodeError):
         return None
     return None if found.op in {op.word_of(each.__name__) for each in op.OF_HANDLERS} else found.id
 
@@ -572,8 +589,3 @@ def _id_of(line: Line) -> int | None:
 class _Numbered(Struct):
     id: int | None = None
     op: str = ""
-
-
-def _note_failure(task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        logger.debug("progress of a client was not passed on: %s", error)

@@ -41,7 +41,7 @@ logger = logging.getLogger("zmesh.gateway")
 
 STATIC: Final = Path(__file__).parent / "static"
 WINDOW_S: Final = 300.0  # how long a session waits for its client
-AWAY_S: Final = 5.0  # after so long, the disconnected client's agent is not chosen by capability
+AWAY_S: Final = 5.0  # after so long, the disconnected client's agent is not chosen by capability, or in a queue
 GONE: Final = (1000, 1001)  # the close codes of a program that ends, and of a page that the user leaves
 CLOSE_S: Final = 1.0  # for telling a client why it is disconnected
 HELLO_S: Final = 10.0  # how long a new connection may take to send ``hello``
@@ -137,7 +137,7 @@ class SessionTable:
             caller = self._caller_with(hello.token)
             self._gateway.load.count(caller.name)
             speaker = await self._gateway.agent_of(caller)
-            session = Session(self._network, self._caller_with, hello.token, speaker, codec, self._published)
+            session = Session(self._gateway, hello.token, speaker, codec, self._published)
             if hello.agent or hello.capabilities:
                 await session.be_agent(hello.capabilities, hello.metadata)
         except NetworkError as error:
@@ -172,7 +172,7 @@ class SessionTable:
         del self._held[held.name]
         if held.speaker is not None:
             self._gateway.release(held.speaker)
-        ending = asyncio.ensure_future(held.session.close())
+        ending = self._gateway.tasks.spawn(held.session.close())
         self._endings.add(ending)
         ending.add_done_callback(self._endings.discard)
 
@@ -182,14 +182,20 @@ class SessionTable:
             self._checking.cancel()
         for held in list(self._held.values()):
             self._end(held)
-        await asyncio.gather(*self._endings)
+        await asyncio.gather(*self._endings, return_exceptions=True)
 
     def _check_later(self) -> None:
-        self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._check)
+        self._checking = asyncio.get_running_loop().call_later(CHECK_S, self._begin_check)
 
-    def _check(self) -> None:
-        """Close the connections whose token has expired, was revoked, or no longer allows their operations."""
+    def _begin_check(self) -> None:
+        """The next check is planned first, so that a failure does not end the checks."""
         self._checking = None
+        if self._held:
+            self._check_later()
+            self._gateway.tasks.spawn(self._check(), "checking the tokens of sessions")
+
+    async def _check(self) -> None:
+        """Close the connections whose token has expired, was revoked, or no longer allows their operations."""
         connections = [held.connection for held in self._held.values() if held.connection is not None]
         for connection in connections:
             connection.check()
@@ -201,8 +207,6 @@ class SessionTable:
             longest = next(iter(self._away.values()))
             waiting -= longest.session.buffer.size
             self._end(longest)
-        if self._held:
-            self._check_later()
 
 
 class Connection:

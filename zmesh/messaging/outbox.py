@@ -740,6 +740,10 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
         return self._origin is not None and self._origin.is_retained
 
     @property
+    def is_durable(self) -> bool:
+        return self._origin is not None and self._origin.on_progress is not None
+
+    @property
     def is_stream(self) -> bool:
         return self._is_stream
 

@@ -142,7 +142,7 @@ export type Consistency = "eventual" | "causal" | "quorum" | "strong";
 export type HandlerAnswer = Payload | AsyncIterator<Payload> | Iterator<Payload>;
 
 export interface ConnectOptions {
-  /** Of the gateway; by default the one that zmesh.js came from. */
+  /** Of the gateway, such as `http://host/mesh`; by default the one that zmesh.js came from. */
   url?: string | URL;
   /** What `zmesh token` has printed, or a function that gets a new one whenever it is needed. */
   token: string | (() => string | Promise<string>);

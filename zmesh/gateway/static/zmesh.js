@@ -166,9 +166,16 @@ export class Value extends Content {
 
 // -- the session ------------------------------------------------------------------------------------------------------
 
+/** Where the socket of a gateway may be: below `url`, or at it, since a proxy can give the socket any path. */
+function socketsAt(url) {
+  if (url.pathname.endsWith("/v1/socket")) return [url];
+  const below = new URL(url);
+  below.pathname = `${url.pathname.replace(/\/+$/, "")}/v1/socket`;
+  return url.pathname === "/" ? [below] : [below, url];
+}
+
 /** A browser does not tell pages whether they were refused. */
 function noAnswerFrom(url) {
-  if (!url.pathname.endsWith("/v1/socket")) return `no gateway answers at ${url}: its own address ends with /v1/socket`;
   const page = globalThis.location?.origin;
   return `no gateway answers at ${url}${page ? `, or it needs --http-origin ${page}` : ""}`;
 }
@@ -219,6 +226,7 @@ class Session {
   #hasBegun = false;
   #closed = null; // why
   #refusedTokens = 0;
+  #tried = 0; // which of the addresses is tried, until one has answered
   #lastProblem = "nothing answers";
   #begin;
   #wakeUp = () => this.#connectNow();
@@ -337,14 +345,16 @@ class Session {
     if (this.#closed) return;
     let socket;
     try {
-      socket = new WebSocket(this.#options.url, PROTOCOL);
+      socket = new WebSocket(this.#options.urls[this.#tried], PROTOCOL);
     } catch (error) {
       this.end(error); // it is no URL
       return;
     }
     this.#socket = socket;
     let bye = null;
+    let hasOpened = false;
     socket.onopen = () => {
+      hasOpened = true;
       if (this.#socket !== socket) return;
       const { handler, capabilities, metadata } = this.#options;
       const place = { session: this.#name, received: this.#received };
@@ -366,6 +376,10 @@ class Session {
     socket.onclose = ({ code }) => {
       if (this.#socket === socket) this.#lost(code, bye);
     };
+    socket.onerror = () => {
+      // Node.js 22 reports a connection that could not be opened only in this way.
+      if (this.#socket === socket && !hasOpened) this.#lost(1006, null);
+    };
   }
 
   async #token() {
@@ -375,6 +389,8 @@ class Session {
 
   #welcomed(welcome) {
     const isNew = !welcome.resumed;
+    this.#options.urls = [this.#options.urls[this.#tried]];
+    this.#tried = 0;
     this.#limits = welcome.limits;
     this.#pauseMs = FIRST_PAUSE_MS;
     this.#refusedTokens = 0;
@@ -414,7 +430,8 @@ class Session {
     this.#isOpen = false;
     clearTimeout(this.#renewing);
     clearInterval(this.#watchdog);
-    this.#lastProblem = bye ? bye.text : wasOpen ? "the connection broke" : noAnswerFrom(this.#options.url);
+    if (!bye) this.#tried = (this.#tried + 1) % this.#options.urls.length;
+    this.#lastProblem = bye ? bye.text : wasOpen ? "the connection broke" : noAnswerFrom(this.#options.urls[0]);
     const error = new MeshError(bye?.error ?? "NotConnected", this.#lastProblem);
     if (wasOpen) this.#listener.disconnected(error);
     if (code === TOKEN_REFUSED) this.#refusedTokens += typeof this.#options.token === "function" ? 1 : MOST_REFUSED;
@@ -952,11 +969,10 @@ function routeOf({ timeoutMs, idleTimeoutMs, priority, choice, key }) {
 export async function connect(options = {}) {
   checked("connect", options);
   if (!globalThis.WebSocket) throw new MeshError("UsageError", "zmesh.js needs a browser, or Node.js 22 or newer");
-  const url = new URL(options.url ?? new URL("v1/socket", import.meta.url));
+  const url = new URL(options.url ?? new URL("v1/socket", import.meta.url), globalThis.location?.href);
   url.protocol = url.protocol.replace("http", "ws");
-  if (url.pathname === "/") url.pathname = "/v1/socket";
   if (!url.protocol.startsWith("ws")) {
-    throw new MeshError("UsageError", "say where the gateway is: connect({ url: 'http://HOST:PORT/v1/socket', token })");
+    throw new MeshError("UsageError", "say where the gateway is: connect({ url: 'http://HOST:PORT', token })");
   }
-  return new Mesh({ bufferBytes: BUFFER_BYTES, capabilities: [], metadata: {}, ...options, url })._begin();
+  return new Mesh({ bufferBytes: BUFFER_BYTES, capabilities: [], metadata: {}, ...options, urls: socketsAt(url) })._begin();
 }
