@@ -6,6 +6,7 @@ The file has the requests to the members of a cluster, the meaning of their erro
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
@@ -43,12 +44,25 @@ QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
 MAX_REQUESTS: Final = 256  # at the same time, each on its own connection; further ones wait
 ELECTION_S: Final = 3.0  # without a leader, before requests fail: most elections are shorter
 FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured anew
+RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 bytes that etcd reads first
+# A watch sends nothing. Without these probes, a firewall may forget its connection, and it would wait for ever.
+PROBES: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 NEVER: Final = float("-inf")
 OK: Final = 200
 CANCELLED: Final = 1  # in gRPC
 DELETED: Final = "DELETE"  # the type of an event
 FAILURE: Final = b'{"error":'
 HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
+
+
+def _probe(response: aiohttp.ClientResponse) -> None:
+    """Let the system find out when the connection of a silent stream is gone."""
+    transport = response.connection.transport if response.connection is not None else None
+    if transport is not None and (connection := transport.get_extra_info("socket")) is not None:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in PROBES.items():
+            if hasattr(socket, name):
+                connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _said(reasons: Reasons) -> str:
@@ -239,11 +253,29 @@ class Gateway:
         return await self.ask("/v3/lease/grant", LeaseGrantRequest(ceil(ttl_s)), LeaseGrantResponse, timeout_s)
 
     async def renew_leases(self, leases: Sequence[int], timeout_s: float) -> list[int]:
-        """Renew leases with one request. Returns those that still exist."""
+        """Renew leases. Returns those that still exist: etcd has said of each of the others that it has ended.
+
+        Go's HTTP server drops the unread rest of a request once it begins to answer. So the requests are short, and
+        those leases are asked for again that an answer leaves out.
+        """
+        deadline, ttls_s = self._clock() + timeout_s, dict[int, int]()
+        for at_once in (RENEWED_AT_ONCE, 1):
+            unknown = [lease for lease in leases if lease not in ttls_s]
+            parts = [unknown[at : at + at_once] for at in range(0, len(unknown), at_once)]
+            asked = (self._renew(part, deadline - self._clock()) for part in parts)
+            for answer in await asyncio.gather(*asked, return_exceptions=True):
+                if isinstance(answer, BaseException):
+                    raise answer
+                ttls_s |= answer
+        if any(lease not in ttls_s for lease in leases):
+            raise MinorityPartition("etcd has left a lease out of its answer to a renewal: check proxies before it")
+        return [lease for lease in leases if ttls_s[lease] > 0]
+
+    async def _renew(self, leases: Sequence[int], timeout_s: float) -> dict[int, int]:
         question = b"\n".join(encode(LeaseRequest(lease)) for lease in leases)
         said = await self.ask_for_bytes("/v3/lease/keepalive", question, timeout_s)
-        answers = [decode(line, LeaseKeepAliveLine).result for line in said.splitlines()]
-        return [answer.ID for answer in answers if answer.TTL > 0]
+        answers = [decode(line, LeaseKeepAliveLine).result for line in said.splitlines() if line.strip()]
+        return {answer.ID: answer.TTL for answer in answers}
 
     async def revoke_lease(self, lease: int, timeout_s: float) -> None:
         """End a lease, which may have expired already. etcd deletes its keys."""
@@ -263,6 +295,7 @@ class Gateway:
                 if response.status != OK:
                     raise self._noted(failure_of(endpoint, await response.read()), token)
                 self._streams[response.content] = None
+                _probe(response)
                 while data := await self._more(endpoint, response.content):
                     *lines, rest = (rest + data).split(b"\n")
                     for line in lines:

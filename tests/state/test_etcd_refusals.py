@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 
@@ -71,6 +72,30 @@ async def test_a_lease_is_held_where_renewals_take_a_token_and_it_ends(status: i
     answers = {"/v3/auth/authenticate": authenticate, "/v3/lease/grant": grant, "/v3/lease/keepalive": renew}
     await _served(answers, hold, lambda: now)
     assert tokens == 2
+
+
+@pytest.mark.parametrize("answered", [3, 0])
+@in_loop
+async def test_a_lease_that_an_answer_leaves_out_has_not_ended(answered: int) -> None:
+    async def renew(request: web.Request) -> web.Response:
+        leases = [json.loads(line)["ID"] for line in (await request.text()).splitlines()][:answered]
+        answers = [{"ID": str(lease)} if lease == 9 else {"ID": str(lease), "TTL": "5"} for lease in leases]
+        return web.Response(text="".join(json.dumps({"result": answer}) + "\n" for answer in answers))
+
+    async def nothing(_request: web.Request) -> web.Response:
+        return web.json_response({"token": "x"})
+
+    async def use(store: EtcdStore) -> None:
+        leases = list(range(1, 21))
+        if answered:
+            assert await store.renew(leases, PATIENCE_S) == [lease for lease in leases if lease != 9]
+            return
+        with pytest.raises(MinorityPartition, match="left a lease out"):
+            await store.renew(leases, PATIENCE_S)
+        with pytest.raises(MinorityPartition, match="incomplete"):
+            await store.value("key", PATIENCE_S)
+
+    await _served({"/v3/auth/authenticate": nothing, "/v3/kv/txn": nothing, "/v3/lease/keepalive": renew}, use)
 
 
 async def _served(

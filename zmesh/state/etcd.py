@@ -192,7 +192,13 @@ class EtcdStore(StrongStore):
         return recalled(operations, self._keys.answers(history.responses), succeeded, written.mod_revision)
 
     async def _ask(self, txn: TxnRequest, timeout_s: float) -> TxnResponse:
-        return await self.gateway.ask(TRANSACTION, txn, TxnResponse, timeout_s)
+        said = await self.gateway.ask(TRANSACTION, txn, TxnResponse, timeout_s)
+        is_empty = not said.responses and not said.header.revision
+        if is_empty or len(said.responses) < len(txn.success if said.succeeded else txn.failure):
+            raise MinorityPartition(
+                "etcd's answer is incomplete: check proxies before it; whether a change was made is unknown"
+            )
+        return said
 
     async def _open_session(self, deadline: float) -> Session:
         async with self._opening:
