@@ -15,4 +15,6 @@ class Strange:
     metadata = MappingProxyType({SCRIPT: SCRIPT})
 
     def handle(self, message: zmesh.AgentMessage) -> bytes:
+        if message.payload == b"fail":
+            raise ValueError(SCRIPT)
         return SCRIPT.encode()

@@ -120,6 +120,42 @@ async def test_every_query_of_the_dashboard_finds_something(tmp_path: Path) -> N
                 await check_queries(server, seven, nine)
 
 
+def loop_series(node: str, blocked_s: float, *, has_long_block: bool = False) -> list[dict[str, str]]:
+    """The delays of a loop that is blocked for so long between two scrapes, and perhaps once for seconds."""
+    name = "zmesh_event_loop_delay_seconds"
+    return [
+        {"series": f'{name}_sum{{node_id="{node}"}}', "values": f"0+{blocked_s}x40"},
+        {"series": f'{name}_bucket{{node_id="{node}",le="2.5"}}', "values": "1000+700x40"},
+        {
+            "series": f'{name}_count{{node_id="{node}"}}',
+            "values": " ".join(str(1000 + 700 * look + (has_long_block and look > 15)) for look in range(41)),
+        },
+    ]
+
+
+def test_the_alerts_fire_for_what_they_name_and_not_for_a_node_that_is_well(tmp_path: Path) -> None:
+    try:
+        promtool = Path(installed_prometheus()).with_name("promtool")
+    except ServerMissing as missing:
+        pytest.skip(str(missing))
+    problems = {"agent_failing": "AgentFailing", "link_stalled": "LinkStalled", "inbox_full": "Problem"}
+    series = [*loop_series("well", 0.7), *loop_series("often", 5.0), *loop_series("once", 0.7, has_long_block=True)]
+    series += [{"series": f'zmesh_problems{{node_id="{kind}",kind="{kind}"}}', "values": "1+0x40"} for kind in problems]
+    firing = problems | {"often": "LoopBlocked", "once": "LoopBlocked"}
+    expected = {
+        "expr": 'sum by (alertname, node_id) (ALERTS{alertstate="firing"})',
+        "eval_time": "7m",
+        "exp_samples": [
+            {"labels": f'{{alertname="Zmesh{alert}",node_id="{node}"}}', "value": 1} for node, alert in firing.items()
+        ],
+    }
+    tests = [{"interval": "15s", "input_series": series, "promql_expr_test": [expected]}]
+    path = tmp_path / "alerts.json"
+    path.write_text(json.dumps({"rule_files": [str(STATIC / "alerts.yml")], "tests": tests}), encoding="utf-8")
+    done = subprocess.run([promtool, "test", "rules", path], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 async def check_queries(server: str, *agents: Agent) -> None:
     """Each must find something soon: a rate needs two looks at the node."""
     waiting = queries() | {"over TLS": 'up{job="zmesh-desk"} == 1'}

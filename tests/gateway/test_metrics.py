@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import zmesh
 from tests.gateway.gateways import gateway, new_token, shown
-from tests.integration.meshes import Mesh, agents, in_loop, until
+from tests.integration.meshes import Mesh, agents, in_loop, node_of, until
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
 from zmesh.statistics import Counters
@@ -35,6 +35,17 @@ def collected(network: zmesh.AgentNetwork) -> dict[str, float]:
     registry = CollectorRegistry()
     registry.register(MeshCollector(network))
     return samples(generate_latest(registry))
+
+
+@in_loop
+async def test_a_problem_is_a_metric_for_as_long_as_it_lasts(tmp_path: Path) -> None:
+    async with Mesh(tmp_path / "home") as mesh:
+        a = await mesh.node("a")
+        incidents = node_of(a).plane.runtime.incidents
+        incidents.begin(zmesh.IncidentKind.INBOX_FULL, source="a", reason="full")
+        assert collected(a)["zmesh_problems inbox_full"] == 1
+        incidents.end(zmesh.IncidentKind.INBOX_FULL, source="a")
+        assert "zmesh_problems inbox_full" not in collected(a)
 
 
 @in_loop

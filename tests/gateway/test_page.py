@@ -146,6 +146,27 @@ def test_texts_of_the_mesh_stay_text(page: Page) -> None:
     assert page.title() != "taken"
 
 
+def test_an_agent_that_fails_is_a_problem_with_its_last_error_as_text(served: Served, page: Page) -> None:
+    def ask(payload: str) -> None:
+        page.request.post(
+            f"{served.url}/v1/request/13", data=payload, headers={"Authorization": f"Bearer {served.token}"}
+        )
+
+    for _ in range(5):
+        ask("fail")
+    expect(page.locator("#problems")).to_contain_text(f"ValueError: {SCRIPT}")
+    expect(page.locator("#summary")).to_contain_text("1 problem")
+    page.get_by_role("tab", name="Trouble").click()
+    expect(page.locator("#failures")).to_contain_text(f"ValueError: {SCRIPT}")
+    assert page.locator("main img").count() == 0
+    visit(page, f"{served.url}/#{new_token(served.home, 'onlooker', '--may', 'ask echo')}")
+    expect(page.locator("#problems")).to_contain_text("agent failing; only a token that may 'administer'")
+    expect(page.locator("#problems")).not_to_contain_text("ValueError")
+    for _ in range(100):  # the other tests share this node
+        ask("work")
+    expect(page.locator("#problems")).to_be_hidden()
+
+
 def test_a_keyboard_is_enough(served: Served, window: Page) -> None:
     page = visit(window, served.url)
     page.keyboard.type(served.token)

@@ -21,9 +21,9 @@ groups:
         expr: sum by (node_id, cause) (increase(zmesh_messages_lost_total{cause!="cancelled"}[10m])) > 0
         annotations:
           summary: "{{ $labels.node_id }} has lost messages: {{ $labels.cause }}. 'zmesh losses --all' lists them"
+      # Blocked for a fifth of the time, or once for more than 2.5 s. A percentile would see neither: a block of any
+      # length makes one timer late, and fifty are on time in each second between blocks.
       - alert: ZmeshLoopBlocked
-        # Blocked for a fifth of the time, or once for more than 2.5 s. A percentile would see neither: a block of any
-        # length makes one timer late, and fifty are on time in each second between blocks.
         expr: rate(zmesh_event_loop_delay_seconds_sum[5m]) > 0.2 or increase(zmesh_event_loop_delay_seconds_count[5m]) - ignoring (le) increase(zmesh_event_loop_delay_seconds_bucket{le="2.5"}[5m]) > 0.5
         for: 1m
         annotations:
