@@ -75,7 +75,7 @@ async def test_who_leads_and_who_holds_a_lock_is_told(tmp_path: Path) -> None:
             client.get("/v1/leaders") as answer,
         ):
             found = await answer.json()
-        assert found["strong"]["leader"] == "desk"
+        assert (found["strong"]["leader"], found["holders"][0]["node_id"]) == ("desk", "desk")
         assert [(each["kind"], each["name"], base64.b64decode(each["value"])) for each in found["holders"]] == [
             ("lock", "printer", b""),
             ("leader", "trainers", b"me"),

@@ -42,6 +42,7 @@ class Holder(Struct, frozen=True):
     value: bytes  # the value that a leader has passed, or the node that does the work; empty for a lock
     fencing_token: int  # grows with each holder
     waiting: int  # how many others wait for it
+    node_id: str = ""  # the node that holds a lock or does the work; "" for a leader, and for locks of earlier versions
 
 
 COME_OR_GONE: Final = (  # events that can change whether a node counts as dead
@@ -88,7 +89,8 @@ class Coordination:
         ``timeout_s`` is how long to wait for the lock: None for as long as it takes, 0 to take it only if it is free.
         Raises ``UsageError``.
         """
-        return Lock(self._store, f"~lock/{checked_lock_name(name)}/", checked_lock_ttl(ttl_s), timeout_s, b"")
+        own = self._runtime.node_id.encode()  # for ``holders``
+        return Lock(self._store, f"~lock/{checked_lock_name(name)}/", checked_lock_ttl(ttl_s), timeout_s, own)
 
     def leader(self, group: str) -> Election:
         """The election of a leader for a group of agents. Raises ``UsageError``."""
@@ -106,8 +108,9 @@ class Coordination:
                 waiting = list(queue)
                 first = min(waiting, key=turn_of)
                 kind, what = prefix.strip("~/"), name.removeprefix(prefix).removesuffix(QUEUE)
-                value = node_of(first).encode() if prefix == WORK else first.value
-                found.append(Holder(kind, what, value, first.create_revision, len(waiting) - 1))
+                node_id = "" if kind == "leader" else node_of(first)
+                value = {"leader": first.value, "lock": b""}.get(kind, node_id.encode())
+                found.append(Holder(kind, what, value, first.create_revision, len(waiting) - 1, node_id))
         return found
 
     # -- partitions ----------------------------------------------------------------------------------------------------
