@@ -68,6 +68,8 @@ class NodeChoice(MeshChoice):
     listen: str | None = None
     advertise: tuple[str, ...] = ()
     zone: str = ""
+    voter: bool = True
+    voter_count: int | None = None
     join: str | None = field(default=None, repr=False)  # a secret
     agent: tuple[str, ...] = ()
     http: str | None = None
@@ -90,6 +92,8 @@ class NodeChoice(MeshChoice):
             listen=self.listen,
             advertise=self.advertise,
             zone=self.zone,
+            voter=self.voter,
+            voter_count=self.voter_count,
             join=self.join,
             **{key: value for key, value in own.items() if value is not None},
         )

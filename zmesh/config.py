@@ -34,6 +34,7 @@ NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0
 NAME_FORM = "1-63 of the letters A-Z and a-z, digits, '.', '_' and '-', and begin with a letter or digit"
 
 MAX_ZONE_CHARACTERS = 256
+VOTER_COUNTS = (1, 3, 5, 7, 9)
 
 PresetName = Literal["local", "lan", "wan", "patient"]
 
@@ -94,6 +95,12 @@ class NetworkConfig:
     # An etcd for strong keys and locks, the same on all nodes: "etcd://HOST:PORT,HOST:PORT"; None: the mesh stores
     # them.
     strong: str | None = field(default=_unless_set(None), repr=False)
+    # Whether this node gets a vote in the strong store. False: never, as suits a laptop. True: it stays, and need not
+    # prove that. None: if it seems to stay.
+    voter: bool | None = _unless_set(None)
+    # The most voters of the strong store, an odd number; the largest of all nodes applies. None: five on as many
+    # machines, or three on one.
+    voter_count: int | None = _unless_set(None)
     idle_link_s: float = 300.0  # an unused connection is closed after this time, until the next message
     # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or
     # port.
@@ -155,6 +162,11 @@ class NetworkConfig:
         return replace(self, **changes)  # type: ignore[arg-type]  # dataclasses.replace has no typed form for this
 
     def _check_sizes(self) -> None:
+        if self.voter_count is not None and self.voter_count not in VOTER_COUNTS:
+            raise ConfigurationError(
+                f"voter_count={self.voter_count} must be 1, 3, 5, 7 or 9: an even number of voters outlasts no more "
+                "failures than one fewer, and each voter makes writes slower"
+            )
         if not 64 * KIB <= self.window_bytes <= 1024 * MIB:
             raise ConfigurationError(f"window_bytes={self.window_bytes} must lie between 64 KiB and 1 GiB")
         if not 1 <= self.max_message_bytes <= 1024 * MIB:
@@ -166,12 +178,19 @@ _FIRST_FIELDS = (  # those of the first release
     "request_timeout_s handler_concurrency durable_limit_bytes durable_inbox_limit_bytes durable_attempts strong "
     "idle_link_s"
 )
+_SECOND_FIELDS = (
+    "mesh node_id home listen advertise bootstrap discover join mdns unix_sockets tls zone client preset timings "
+    "window_bytes max_message_bytes request_timeout_s handler_concurrency durable_limit_bytes "
+    "durable_inbox_limit_bytes durable_attempts durable_silence_s durable_takeover_s durable_absence_s strong "
+    "idle_link_s found_elsewhere"
+)
 
 
 def _unpickle(config: NetworkConfig, state: list[object]) -> None:
-    """A pickle has the values without their names, and fewer of them if the first release wrote it."""
+    """A pickle has the values without their names, and fewer of them if an earlier release wrote it."""
     values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
-    names = list(values) if len(state) == len(values) else _FIRST_FIELDS.split()
+    layouts = {len(names): names for names in (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), list(values))}
+    names = layouts[len(state)]
     for name, value in (values | dict(zip(names, state, strict=True))).items():
         object.__setattr__(config, name, value)
 
@@ -841,6 +860,17 @@ _NODE_ONLY = (
         "zone",
         "where this node is, in your own words: nodes of one zone are near each other (default: none)",
         parse=_zone,
+    ),
+    Setting(
+        "voter",
+        "let this node vote in the strong store; say no where it is often off, as on a laptop (default: yes)",
+        ValueKind.SWITCH,
+    ),
+    Setting(
+        "voter_count",
+        "the most voters of the strong store: 1, 3, 5, 7 or 9 (default: 5 on as many machines, 3 on one)",
+        ValueKind.COUNT,
+        metavar="N",
     ),
     Setting(
         "http",

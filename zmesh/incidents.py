@@ -113,6 +113,8 @@ class IncidentKind(enum.StrEnum):
     DISK_SET_BACK = "disk_set_back"  # other nodes have writes of this node that its own disk lacks
     STRONG_FAILED = "strong_failed"  # this node cannot keep its copy of the strong store
     STRONG_DAMAGED = "strong_damaged"  # this node's copy of the strong store is damaged, so the node does not vote
+    STRONG_STORE_ABSENT = "strong_store_absent"  # the strong store cannot be used from this node
+    STRONG_VOTERS_DIFFER = "strong_voters_differ"  # nodes ask for different numbers of voters
     STRONG_FOUNDER_ABSENT = "strong_founder_absent"  # no node that holds the strong store can be reached
     STRONG_STORE_DIFFERS = "strong_store_differs"  # a peer uses another strong store than this node
 
@@ -191,12 +193,17 @@ class IncidentLog:
         self._counts[kind] += 1
         return self._tell(kind, source, reason)
 
-    def begin(self, kind: IncidentKind, *, source: str, reason: str) -> None:
-        """Report a fault that lasts, and list it in ``problems`` until ``end``. Later calls only renew its reason."""
+    def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False) -> None:
+        """Report a fault that lasts, and list it in ``problems`` until ``end``. Later calls only renew its reason.
+
+        While ``is_quiet``, it is only listed: that is for a fault of the mesh that does not hinder this node.
+        """
         lasting = self._lasting.setdefault(kind, {})
-        if source in lasting:
+        if source in lasting and (is_quiet or lasting[source].count):
             lasting[source] = replace(lasting[source], reason=reason)
-        elif len(lasting) < MAX_SOURCES:
+        elif is_quiet and len(lasting) < MAX_SOURCES:
+            lasting[source] = Incident(kind=str(kind), reason=reason, source=source, count=0)
+        elif source in lasting or len(lasting) < MAX_SOURCES:
             self._counts[kind] += 1
             wall_ms, _ = message_sources.get()
             lasting[source] = Incident(

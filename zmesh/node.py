@@ -17,7 +17,7 @@ from zmesh.coordinator.coordinator import Coordinator, Maintenance, PeerCache, f
 from zmesh.coordinator.mesh_policy import MeshPolicy
 from zmesh.coordinator.pairing import Greeting, NearbyMesh, Pairing, how_to_join
 from zmesh.coordinator.partitions import Partitions
-from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges
+from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges, Tenure
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
@@ -43,6 +43,7 @@ from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Sealer
 from zmesh.state.state import StateHost
+from zmesh.state.strong.voters import tenure_of
 from zmesh.statistics import Statistics
 
 logger = logging.getLogger("zmesh")
@@ -244,7 +245,7 @@ class Node:
             self.credentials,
             self.config,
             self._link_to,
-            announce=lambda part: self._change_record(strong=part),
+            announce=self._change_record,
             peers=self.startup_peers,
         )
 
@@ -392,7 +393,11 @@ class Node:
     async def start(self, addresses: Sequence[str]) -> None:
         """Start serving, and looking for other nodes."""
         identity, self._addresses = self._identity, addresses
-        self.record = self.record.changed(strong=self.shared.part)
+        self.record = self.record.changed(
+            strong=self.shared.part,
+            tenure=tenure_of(self.config, is_worker=self.record.tenure == Tenure.WORKER),
+            voter_count=self.config.voter_count or 0,
+        )
         self.registry._add_self(self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint)
         self._planes.start_control(self.record)
         self.plane.start()

@@ -21,6 +21,7 @@ from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
+from zmesh.state.strong.absence import VoterMemory
 from zmesh.state.strong.disk import MemberFileStorage, MemberStorage
 from zmesh.state.weak_store import ShardsStorage, StoredShards
 from zmesh.statistics import ControlStatistics
@@ -68,6 +69,10 @@ class NodeCredentials(Protocol):
     @property
     def audit(self) -> AuditFiles | None:
         """This machine's audit log; None if there is none."""
+
+    @property
+    def voters(self) -> VoterMemory:
+        """The voters of the strong store, as a node of this machine has last known them."""
 
     def strong_founder(self) -> tuple[bytes, str]:
         """The id of the strong store's group, and the name of its founding node, on the machine that founded the mesh.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Self
 
 import pytest
@@ -35,7 +36,9 @@ class Group:
         self.store = KeyValueStore()
         self.requests = GroupRequests(loop, lambda: self.now, self._ask, lambda: ["a"], lambda _: ())
         watches = WatchClient(loop, lambda node_id, message: None, lambda: ["a"])
-        self.client = StrongClient(lambda: self.now, self.requests, watches, lambda: True)
+        self.client = StrongClient(
+            lambda: self.now, self.requests, watches, lambda: True, SimpleNamespace(absence=""), list
+        )
 
     async def __aenter__(self) -> Self:
         return self

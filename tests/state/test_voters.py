@@ -1,105 +1,179 @@
-"""Who takes the place of a member that has gone, and when."""
+"""Which nodes vote in the strong store, and when votes move."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import pytest
 
+from zmesh.core.membership.messages import Tenure
 from zmesh.core.raft import Configuration
-from zmesh.state.strong.voters import AvailableNode, PlannedMembers, VoterPlanner, VoterSettings
+from zmesh.state.strong.voters import AvailableNode, PlannedMembers, Seating, VoterPlanner, VoterSettings, refusal_of
 
-GROUP = Configuration(("a", "b", "c"))
-READY = {"a": True, "b": True, "d": True}
+MARKS = {"!": Tenure.STAYS, "?": Tenure.UNNAMED, "~": Tenure.WORKER, "-": Tenure.NO_VOTE}
 
 
-def plan_after(gone_s: float, there: str) -> PlannedMembers | None:
-    """What ``a``, which leads, plans when ``c`` has been gone for so long."""
-    planner = VoterPlanner(VoterSettings())
-    nodes = [AvailableNode(name, "", number, name) for number, name in enumerate(there)]
-    assert planner.review(0.0, GROUP, "a", nodes, READY) is None
-    return planner.review(gone_s, GROUP, "a", nodes, READY)
+def nodes_of(text: str, counts: Mapping[str, int] = {}) -> list[AvailableNode]:
+    """Nodes by age. The first letter of a name is its machine, and a mark after it is a key of ``MARKS``."""
+    names = [(word.rstrip("".join(MARKS)), MARKS.get(word[-1], Tenure.NAMED)) for word in text.split()]
+    return [
+        AvailableNode(name, "", age, name[0], tenure, counts.get(name, 0)) for age, (name, tenure) in enumerate(names)
+    ]
+
+
+class Group:
+    """A group whose changes take effect at once."""
+
+    def __init__(self, voters: str = "a", choices: Mapping[str, bool] = {}, counts: Mapping[str, int] = {}) -> None:
+        self.present, self.now = Configuration(tuple(voters.split())), 0.0
+        self.planner, self.seating, self.counts = VoterPlanner(VoterSettings()), Seating((), choices), counts
+
+    def after(self, seconds: int, there: str, damaged: Sequence[str] = (), *, are_ready: bool = True) -> str:
+        """The voters after these nodes have been up for so long."""
+        nodes = nodes_of(there, self.counts)
+        for _ in range(seconds):
+            self.now += 1
+            ready = dict.fromkeys(self.present.learners, are_ready)
+            if plan := self.planner.review(self.now, self.present, nodes, ready, damaged, self.seating):
+                assert plan.voters == self.present.voters or set(plan.voters) <= {node.name for node in nodes}
+                self.present = Configuration(*plan)
+        return " ".join(sorted(self.present.voters))
 
 
 @pytest.mark.parametrize(
-    ("gone_s", "there", "plan"),
+    ("there", "voters"),
     [
-        (9.0, "abd", None),
-        (10.0, "abd", PlannedMembers(("a", "b", "c"), ("d",))),
-        (59.0, "ab", None),
-        (60.0, "ab", PlannedMembers(("a",), ("b",))),
+        ("a b", "a"),
+        ("a b c d", "a b c"),
+        ("a b c d e f g", "a b c d e"),
+        ("a a2 b b2 c c2 d", "a b c"),
+        ("a b b2 b3", "a"),
+        ("a a2 b", "a"),
+        ("a a2 a3 a4 a5 b", "a a2 a3"),
+        ("a? a/2? a/3?", "a a/2 a/3"),
+        ("a a/2? a/3?", "a"),
+        ("a b? c?", "a b c"),
+        ("a b~ c~", "a"),
+        ("a~ a/2~ b~ b/2~ c~", "a b c"),
+        ("a~ a/2~ a/3~ a4!", "a4"),
+        ("a b c-", "a"),
+        ("a- b", "b"),
+        ("a- b-", "a"),
     ],
 )
-def test_a_spare_node_takes_the_place_soon_and_nobody_late(
-    gone_s: float, there: str, plan: PlannedMembers | None
-) -> None:
-    assert plan_after(gone_s, there) == plan
+def test_votes_go_to_nodes_that_stay_on_different_machines(there: str, voters: str) -> None:
+    assert Group().after(8, there) == voters
 
 
-def settle(present: Configuration, there: Sequence[str], machines: dict[str, str], own: str = "a") -> Configuration:
-    """The group after all changes that its leader plans. A node gets the whole log at once."""
-    planner = VoterPlanner(VoterSettings())
-    nodes = [AvailableNode(name, "", number, machines[name]) for number, name in enumerate(there)]
-    planner.review(0.0, present, own, nodes, {})
-    for _ in range(10):
-        plan = planner.review(10.0, present, own, nodes, dict.fromkeys(present.learners, True))
-        if plan is None:
-            return present
-        present = Configuration(plan.voters, plan.learners)
-    raise AssertionError(f"the members never settle: {present}")
+@pytest.mark.parametrize(
+    ("counts", "there", "voters"),
+    [
+        ({"b": 1}, "a b c", "a"),
+        ({"a": 3}, "a b c d e", "a b c"),
+        ({"a": 3, "g": 7}, "a b c d e f g", "a b c d e f g"),
+        ({"a": 5}, "a a2 a3 a4 a5", "a a2 a3 a4 a5"),
+    ],
+)
+def test_the_largest_setting_decides_the_number(counts: dict[str, int], there: str, voters: str) -> None:
+    assert Group(counts=counts).after(8, there) == voters
 
 
-MACHINES = {"a": "A", "a2": "A", "b": "B", "b2": "B", "c": "C", "c2": "C"}
+def test_a_setting_outlasts_a_restart_of_its_node() -> None:
+    group = Group(counts={"f": 3})
+    group.after(8, "a b c d e f")
+    assert group.after(30, "a b c d e") == "a b c"
 
 
-def test_votes_move_together_while_a_machine_is_gone_and_apart_when_it_is_back() -> None:
-    doubled = settle(GROUP, ("a", "b", "b2"), MACHINES)
-    assert sorted(doubled.voters) == ["a", "b", "b2"]
-    for leader in doubled.voters:
-        spread = settle(doubled, ("a", "b", "b2", "c"), MACHINES, leader)
-        assert {MACHINES[name] for name in spread.voters} == {"A", "B", "C"}
-        assert leader in spread.voters
-        assert settle(spread, ("a", "b", "b2", "c"), MACHINES, "c") == spread, "another leader changes nothing"
-
-
-def test_a_new_group_takes_one_node_of_each_machine() -> None:
-    assert sorted(settle(Configuration(("a",)), tuple(MACHINES), MACHINES).voters) == ["a", "b", "c"]
+@pytest.mark.parametrize(
+    ("voters", "there", "seconds", "later"),
+    [
+        ("a b c", "a b d", 10, "a b d"),
+        ("a b c", "a b", 60, "a"),
+        ("a b c d e", "a b c d", 60, "a b c"),
+        ("a b c d e", "a b e", 10, "a b e"),
+    ],
+)
+def test_a_missing_voter_is_replaced_soon_and_dropped_late(voters: str, there: str, seconds: int, later: str) -> None:
+    group = Group(voters)
+    assert group.after(seconds, there) == voters
+    assert group.after(3, there) == later
 
 
 def test_a_vote_is_taken_away_only_when_another_node_can_have_it() -> None:
-    planner = VoterPlanner(VoterSettings())
-    nodes = [AvailableNode(name, "", number, name) for number, name in enumerate("abd")]
-    group = Configuration(("a", "b", "c"), ("d",))
-    planner.review(0.0, group, "a", nodes, {})
-    assert planner.review(20.0, group, "a", nodes, {"d": False}) is None
-    assert planner.review(20.0, group, "a", nodes, {"d": True}) == PlannedMembers(("a", "b", "d"), ())
+    group = Group("a b c")
+    assert group.after(30, "a b d", are_ready=False) == "a b c"
+    assert group.after(1, "a b d") == "a b d"
 
 
-def test_a_leader_that_leaves_gives_its_vote_to_a_node_that_is_up() -> None:
-    planner = VoterPlanner(VoterSettings(settle_s=0.0))
-    plan = planner.review(0.0, GROUP, "a", [AvailableNode(name, "", 0, name) for name in "ac"], {}, damaged=["a"])
-    assert plan == PlannedMembers(("c",), ("b",))
+def test_a_vote_returns_to_the_machine_that_had_it() -> None:
+    group = Group("a b c")
+    assert group.after(20, "a b d") == "a b d"
+    assert group.after(3, "a b d c") == "a b d"
+    assert group.after(3, "a b d c") == "a b c"
+
+
+def test_another_leader_knows_from_the_store_who_had_the_vote() -> None:
+    group = Group("b")
+    group.seating = Seating(("a/2", "b"))
+    assert group.after(8, "b a") == "a"
 
 
 @pytest.mark.parametrize(
-    ("machines", "before_s", "there_s", "has_votes"),
+    ("before_s", "there", "there_s", "voters"),
     [
-        ("AA", 99.0, 59.0, False),
-        ("AA", 99.0, 60.0, True),
-        ("AA", 5.0, 4.0, False),
-        ("AA", 5.0, 5.0, True),
-        ("BB", 99.0, 59.0, False),
-        ("BC", 99.0, 2.0, True),
+        (99, "a b c", 59, "a"),
+        (99, "a b c", 62, "a b c"),
+        (9, "a a2 a3", 8, "a"),
+        (9, "a a2 a3", 11, "a a2 a3"),
+        (99, "a b! c!", 5, "a b c"),
+        (99, "a a2! a3!", 59, "a"),
     ],
 )
-def test_nodes_that_share_a_machine_get_votes_only_if_they_stay(
-    machines: str, before_s: float, there_s: float, has_votes: bool
-) -> None:
+def test_programs_get_votes_only_if_they_stay(before_s: int, there: str, there_s: int, voters: str) -> None:
     """Two programs that are killed after some seconds would be two of three votes, and nobody could write any more."""
-    planner, group = VoterPlanner(VoterSettings()), Configuration(("a",), ("b", "c"))
-    nodes = [AvailableNode(name, "", ord(name), on) for name, on in zip("abc", "A" + machines, strict=True)]
-    ready = dict.fromkeys("bc", True)
-    planner.review(0.0, group, "a", nodes[:1], ready)
-    planner.review(before_s, group, "a", nodes, ready)
-    plan = planner.review(before_s + there_s, group, "a", nodes, ready)
-    assert plan == (PlannedMembers(("a", "b", "c"), ()) if has_votes else None)
+    group = Group()
+    group.after(before_s, "a")
+    assert group.after(there_s, there) == voters
+
+
+@pytest.mark.parametrize(
+    ("server", "others", "heirs"),
+    [("a", "b c- d~ a/2?", ["b"]), ("a?", "a/2?", ["a/2"]), ("a~", "a/2~ b~", ["a/2", "b"])],
+)
+def test_a_voter_that_leaves_hands_over_to_its_equals(server: str, others: str, heirs: list[str]) -> None:
+    (own,), rest, planner = nodes_of(server), nodes_of(others), VoterPlanner(VoterSettings())
+    planner.see(0.0, [own, *rest], ["a"])
+    script = nodes_of("s")
+    assert planner.heirs(30.0, own, rest + script, ["a"], Seating()) == heirs
+
+
+def test_a_leader_that_leaves_gives_its_vote_to_a_node_that_is_up() -> None:
+    planner, present = VoterPlanner(VoterSettings()), Configuration(("a", "b", "c"))
+    assert planner.review(0.0, present, nodes_of("a c"), {}, ["a"], heirs=["c"]) == PlannedMembers(("c",), ("b",))
+
+
+@pytest.mark.parametrize(
+    ("choices", "there", "voters"),
+    [
+        ({"d": True}, "a b c d", "a b d"),
+        ({"a": False}, "a a/2 b c d", "b c d"),
+        ({"c": False}, "a b", "a"),
+        ({"b": True, "b2": True}, "a b b2 c", "a b b2"),
+        ({"d": True}, "a b c d~", "a b d"),
+    ],
+)
+def test_the_choices_of_an_operator_apply_at_once(choices: dict[str, bool], there: str, voters: str) -> None:
+    assert Group("a b c", choices).after(5, there) == voters
+
+
+@pytest.mark.parametrize(
+    ("name", "vote", "there", "reason"),
+    [
+        ("a", False, "a b-", "no other node that may vote"),
+        ("b", True, "a b-", "--no-voter"),
+        ("c", True, "a b", "c is not up"),
+        ("b", True, "a b", "even number"),
+    ],
+)
+def test_unsafe_choices_are_refused(name: str, vote: bool, there: str, reason: str) -> None:
+    assert reason in refusal_of(name, vote, nodes_of(there), Seating((), {"a": True}))

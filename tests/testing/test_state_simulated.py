@@ -377,29 +377,6 @@ def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() 
     assert sorted(voters) == ["n0", "n1"]
 
 
-def test_a_machine_that_returns_gets_a_vote_back_from_one_that_has_two(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise losing that one machine later stopped all strong keys. Here n1 and n2 run on one."""
-    voters: list[str] = []
-    written: list[float] = []
-
-    def place_record(node_id: str, incarnation: int, address: str) -> NodeRecord:
-        record = make_record(node_id, incarnation, address)
-        return replace(record, machine="twice") if node_id in ("n1", "n2") else record
-
-    async def scenario(simulation: Simulation) -> None:
-        await simulation.until(lambda: len(voters) == 3 and "n3" in voters, 20.0, "a vote on each machine")
-        simulation.power_off("n3")
-        await simulation.until(lambda: voters == ["n0", "n1", "n2"], 30.0, "another node in its place")
-        simulation.restart("n3")
-        await simulation.until(lambda: "n3" in voters, 20.0, "a vote on each machine again")
-        simulation.power_off("n1", "n2")
-        written.clear()
-        await simulation.until(lambda: len(written) > 3, 20.0, "strong keys without the machine that had two votes")
-
-    monkeypatch.setattr("zmesh.testing.planes.make_record", place_record)
-    run(scenario, writer(voters, written), stay, stay, stay)
-
-
 def test_who_has_no_vote_learns_that_nobody_leads_and_when_somebody_does() -> None:
     """The voters hear n3 and not each other, so all seem to be up."""
     networks: list[zmesh.AgentNetwork] = []
@@ -509,11 +486,11 @@ def test_who_is_cut_off_with_a_member_that_has_no_vote_is_told(monkeypatch: pyte
             await asyncio.sleep(FOR_EVER_S)
 
     async def scenario(simulation: Simulation) -> None:
-        await simulation.until(lambda: len(voters) == 3, 20.0, "three votes")
+        await asyncio.sleep(5.0)
         simulation.start("n3", stay)
         await simulation.until(lambda: "n3" in voters, 20.0, "a vote on each machine")
         simulation.start("n4", ask)
-        await asyncio.sleep(5.0)
+        await asyncio.sleep(3.0)
         status = networks[0].coordinator.status
         assert status().has_majority
         with simulation.partition("n1", "n2", "n4"):

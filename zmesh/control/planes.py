@@ -22,7 +22,7 @@ from msgspec import Struct
 from zmesh.config import PORTS_PER_NODE, NetworkConfig, parse_listen
 from zmesh.control.introduction import RevokedKeys, enrol, renew
 from zmesh.control.thread import ControlPlane
-from zmesh.core.membership.messages import AuthorityPart, NodeRecord
+from zmesh.core.membership.messages import AuthorityPart, NodeRecord, Tenure
 from zmesh.core.trust import CLOCK_GRACE_MS, show_span
 from zmesh.discovery.addresses import (
     Announcement,
@@ -35,7 +35,7 @@ from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, SharedPlaneState
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
-from zmesh.process.forks import listening_ports, peer_endpoints
+from zmesh.process.forks import is_worker, listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
 from zmesh.process.open_files import raise_file_limit
 from zmesh.security import (
@@ -58,6 +58,7 @@ from zmesh.security.audit import AuditFiles
 from zmesh.security.certificates import decode_chain
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
+from zmesh.state.strong.absence import VoterMemory
 from zmesh.storage.messages import MessageFile, MessageStorage
 from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.tls import tls_socket
@@ -200,6 +201,7 @@ class OpenZmqPlanes:
             has_policies=True,
             tells_activity=True,
             tells_audit=True,
+            tenure=Tenure.WORKER if is_worker() else Tenure.UNKNOWN,
             authority=self._credentials.authority_part(),
             tls_port=self._tls_socket.getsockname()[1] if self._tls_socket is not None else 0,
         )
@@ -455,6 +457,14 @@ class KeystoreCredentials(Struct, frozen=True):
     @property
     def audit(self) -> AuditFiles | None:
         return self.keystore.audit()
+
+    @property
+    def voters(self) -> VoterMemory:
+        return VoterMemory(self.keystore.remembered_voters, self._remember_voters)
+
+    async def _remember_voters(self, voters: Sequence[str]) -> None:
+        if self.claim.state is not None:  # a client leaves nothing on the disk
+            await asyncio.to_thread(self.keystore.remember_voters, voters)
 
     def strong_founder(self) -> tuple[bytes, str]:
         return self.authority().strong_founder(self.identity.node_id, now_ms())

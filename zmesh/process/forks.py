@@ -16,11 +16,13 @@ import os
 import signal
 import socket
 import stat
+import sys
 import threading
 from typing import Protocol
 from weakref import WeakSet
 
 MDNS_PORT = 5353
+FORKED_FLAG = 0x40  # PF_FORKNOEXEC of Linux: the process runs no program of its own
 
 locked_descriptors: set[int] = set()  # of lock files
 direct_descriptors: set[int] = set()  # of Unix sockets and TLS connections to other nodes
@@ -36,6 +38,19 @@ class Sender(Protocol):
 
 
 senders: WeakSet[Sender] = WeakSet()
+
+
+def is_worker() -> bool:
+    """Whether this process was forked, or started by ``multiprocessing``, as the workers of web servers are."""
+    started = sys.modules.get("multiprocessing.process")
+    if started is not None and started.parent_process() is not None:
+        return True
+    try:
+        with open("/proc/self/stat", "rb") as file:
+            flags = int(file.read().rpartition(b")")[2].split()[6])
+        return bool(flags & FORKED_FLAG)
+    except (OSError, ValueError, IndexError):
+        return False
 
 
 def _hold_signals() -> None:

@@ -900,7 +900,7 @@ class StartupPeers:
     def _may_come(self, now: float) -> bool:
         return self._are_neighbours or now < self._began_at + MEETING_S or bool(self._awaited())
 
-    def _has_news(self) -> bool:
+    def has_news(self) -> bool:
         """Whether the nodes that were met have named all others, and those are in the registry."""
         now = self._clock()
         if not self.are_met() or now < self._told_at:
@@ -916,7 +916,7 @@ class StartupPeers:
 
     async def wait_for_news(self) -> bool:
         """Wait until the expected nodes have named all others, too. Returns False if time ran out before that."""
-        await self._wait(self._has_news, inf)
+        await self._wait(self.has_news, inf)
         return self._has_met_all()
 
     def _has_met_all(self) -> bool:
@@ -926,8 +926,8 @@ class StartupPeers:
 
     async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
         """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""
-        await self._wait(lambda: self._is_known(to) or self._has_news(), timeout_s)
-        self.have_told = self._has_news()
+        await self._wait(lambda: self._is_known(to) or self.has_news(), timeout_s)
+        self.have_told = self.has_news()
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         """Wait until the condition is true. Not only the registry's changes can make it true."""

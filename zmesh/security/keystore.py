@@ -116,6 +116,7 @@ RESTORED_ON = "restored"  # the name of a file beside the founding key
 FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
+VOTERS = "voters"
 GATEWAY = "gateway.json"
 JOURNAL = "messages.sqlite"
 
@@ -240,6 +241,8 @@ class Keystore:
                 records.strong_founder = ""
             elif not new_strong_store:
                 records.strong_founder = records.strong_founder or FIRST_MACHINE
+        if new_strong_store:
+            remove(self._directory / VOTERS)
         names = self._issuer(mesh).own_names()
         write_private(directory / RESTORED_ON, names[0].encode() if names else b"")
         save(directory / "key.msgpack", AuthorityFile(seed))
@@ -267,6 +270,15 @@ class Keystore:
         with explained("read", self._nodes.path("")):
             newest = max((path for path in files if path.exists()), key=lambda path: path.stat().st_mtime, default=None)
         return read_addresses(newest) if newest is not None else ()
+
+    def remembered_voters(self) -> tuple[str, ...]:
+        """The voters of the strong store, as a node of this machine has last known them. Raises ``KeystoreError``."""
+        names = (read_private(self._directory / VOTERS) or b"").decode(errors="replace").split()
+        return tuple(names) if all(map(NAME_PATTERN.fullmatch, names)) else ()
+
+    def remember_voters(self, voters: Sequence[str]) -> None:
+        """Store their names, for the errors of nodes that start while none of them is up. Raises ``KeystoreError``."""
+        write_private(self._directory / VOTERS, "".join(f"{name}\n" for name in voters).encode())
 
     def claim(self, node_id: str | None, *, client: bool, now_ms: int) -> IdentityLock:
         """Become a node of the mesh, with a certificate that is valid at ``now_ms`` (milliseconds since the epoch).

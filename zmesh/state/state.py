@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from zmesh.config import NetworkConfig
 from zmesh.core.crdt import ItemKind, VectorClock
-from zmesh.core.membership.messages import StrongPart
 from zmesh.core.raft import RaftSettings
 from zmesh.errors import NetworkError, Refused, UsageError
 from zmesh.messaging.data_plane import DataPlane
@@ -42,7 +41,7 @@ from zmesh.state.levels import (
     decode_causes,
     notes_of,
 )
-from zmesh.state.strong.service import MemberSettings, StrongService
+from zmesh.state.strong.service import Announce, MemberSettings, StrongService
 from zmesh.state.strong.store import (
     TIMEOUT_S,
     Fence,
@@ -278,7 +277,7 @@ class State:
         check_timeout(timeout_s, is_optional=False)
         # a node that has just joined does not know the members yet, and would report that there is no store
         await self._peers.wait_for_news()
-        return await self._strong.status(timeout_s)
+        return await self._strong.report(timeout_s)
 
     async def strong_snapshot(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
         """Make all members of the strong store write a snapshot and truncate their logs now. Raises ``NetworkError``.
@@ -298,6 +297,19 @@ class State:
         check_timeout(timeout_s, is_optional=False)
         await self._peers.wait_for_news()
         return await self._strong.transfer(to, timeout_s)
+
+    async def strong_set_voter(self, node_id: str, vote: bool | None, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
+        """Give a node a vote in the strong store (True), keep it from voting (False), or let the mesh decide (None).
+
+        The choice is stored, and lasts until the next one for this node. The number of voters stays odd, so another
+        node may gain or lose a vote. Raises ``UsageError`` if the node cannot vote or the store needs it, and
+        ``NetworkError`` if the votes have not moved within ``timeout_s``.
+        """
+        check_timeout(timeout_s, is_optional=False)
+        if type(node_id) is not str or type(vote) not in (bool, type(None)):
+            raise UsageError(f"give a node's name, and True, False or None, not {node_id!r:.80} and {vote!r:.80}")
+        await self._peers.wait_for_news()
+        return await self._strong.set_voter(node_id, vote, timeout_s)
 
     # -- listing and watching keys -------------------------------------------------------------------------------------
 
@@ -414,7 +426,7 @@ class StateHost:
         credentials: NodeCredentials,
         config: NetworkConfig,
         link_to: Callable[[str], Link],
-        announce: Callable[[StrongPart], None],
+        announce: Announce,
         peers: StartupPeers,
     ) -> None:
         """``announce`` tells the mesh this node's role in the strong store."""
@@ -458,7 +470,7 @@ class StateHost:
         registry: Registry,
         credentials: NodeCredentials,
         config: NetworkConfig,
-        announce: Callable[[StrongPart], None],
+        announce: Announce,
         peers: StartupPeers,
     ) -> StrongService | EtcdService:
         runtime = self._runtime
@@ -475,6 +487,7 @@ class StateHost:
             RaftSettings(),
             # a new seed for each start, which a simulation can repeat
             random.Random(f"{own} {runtime.incarnation}"),
+            credentials.voters,
         )
         return StrongService(
             self.channel,
@@ -485,7 +498,7 @@ class StateHost:
             VoterSettings(),
             announce,
             runtime.incidents,
-            peers.are_met,
+            peers,
             runtime.access,
             runtime.least_wait_s,
         )

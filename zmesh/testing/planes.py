@@ -12,6 +12,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Unpack
+from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -59,6 +60,7 @@ from zmesh.security.audit import AuditFiles
 from zmesh.security.keys import z85_encode
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
+from zmesh.state.strong.absence import VoterMemory
 from zmesh.statistics import ControlStatistics
 from zmesh.testing.authority import SimulatedRulings, administration_of, mesh_id_of, rulings_of
 from zmesh.testing.loop import VirtualLoop
@@ -645,6 +647,7 @@ class SimulatedControl:
 # -- a node ------------------------------------------------------------------------------------------------------------
 
 SEARCH_INTERVAL_S: Final = 1.0
+_VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()  # by the disk that remembers them
 
 
 class SimulatedCredentials:
@@ -659,6 +662,7 @@ class SimulatedCredentials:
         self.incarnation = host.new_incarnation()
         self.journal = None if is_client else SimulatedMessages(host)
         self.state = None if is_client else StateStorage(SimulatedShards(host), SimulatedMember(host))
+        self.voters = VoterMemory(lambda: _VOTERS.get(host.disk, ()), self._remember_voters)
         self._founder = next(iter(host.world.hosts.values())).identity
         self.identity = Identity(
             node_id=node_id,
@@ -695,6 +699,9 @@ class SimulatedCredentials:
         if not self.has_authority():
             raise KeystoreError(f"the authority of a simulated mesh is on its first host, {self._founder}")
         return administration_of(self._host, self.identity.mesh)
+
+    async def _remember_voters(self, voters: Sequence[str]) -> None:
+        _VOTERS[self._host.disk] = voters
 
     def strong_founder(self) -> tuple[bytes, str]:
         return bytes.fromhex(self.identity.mesh_id), self._founder

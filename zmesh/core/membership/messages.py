@@ -23,6 +23,7 @@ MAX_WEIGHT: Final = 65_535
 MAX_QUEUES: Final = 1024  # for one agent
 MAX_STATEMENTS: Final = 16_384
 MAX_ACCUSATIONS: Final = 64  # a node has at most ``near_size`` observers
+MAX_VOTERS: Final = 64  # as ``MAX_MEMBERS`` of Raft
 MAX_FETCHED: Final = 64
 MAX_LOADS: Final = 8  # agents that one heartbeat reports
 MAX_LOAD: Final = 65_535
@@ -58,6 +59,17 @@ class StrongPart(enum.IntEnum):
     NONE = 0
     FOUNDER = 1  # can found the group that holds the store if there is none yet
     MEMBER = 2  # belongs to that group
+
+
+class Tenure(enum.IntEnum):
+    """How likely a node is to stay, which decides whether it votes in the strong store."""
+
+    UNKNOWN = 0  # it is of an earlier version
+    STAYS = 1  # it says so, as ``zmesh-node`` does
+    NAMED = 2  # a program that has chosen its node's name
+    UNNAMED = 3  # a program that has taken any free name of its machine
+    WORKER = 4  # a child process of a server or a pool
+    NO_VOTE = 5  # it says so
 
 
 class AuthorityPart(enum.IntEnum):
@@ -105,6 +117,9 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     tls_port: Annotated[int, Meta(ge=0, le=65535)] = 0  # for frames over TLS; 0 if it has none
     tells_activity: bool = False  # it answers AskActivity
     tells_audit: bool = False  # it answers AskAudit
+    tenure: Count = 0  # a ``Tenure``; a number, so that later versions can add values
+    voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0  # the voters that it asks for; 0 for the default
+    voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the strong store, while it leads that
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""
@@ -121,6 +136,9 @@ class RecordChanges(TypedDict, total=False):
     publishes: bool
     incarnation: int
     strong: StrongPart
+    tenure: int
+    voter_count: int
+    voters: tuple[str, ...]
     authority: AuthorityPart
 
 

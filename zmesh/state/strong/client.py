@@ -7,14 +7,19 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from itertools import count
 from typing import Final
 
+from msgspec.structs import replace
+
+from zmesh.config import nearest
 from zmesh.core.backoff import Backoff
 from zmesh.core.strong import (
     CommandRefused,
+    Delete,
     GrantLease,
     HeldLease,
     KeyValue,
     LeaseGone,
     LeaseGranted,
+    Put,
     Range,
     Read,
     Reason,
@@ -26,14 +31,15 @@ from zmesh.core.strong import (
 )
 from zmesh.errors import MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.process.loop import LoopThread
+from zmesh.state.strong.absence import Attendance, explain_missing
 from zmesh.state.strong.store import (
-    TIMEOUT_S,
     ChangesGone,
     StrongMember,
     StrongStatus,
     StrongStore,
     unexpected,
 )
+from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, Seating, refusal_of
 from zmesh.wire.strong import (
     CancelWatch,
     CommandResults,
@@ -79,13 +85,15 @@ class StrongClient(StrongStore):
         requests: GroupRequests,
         watches: WatchClient,
         exists: Callable[[], bool],
+        attendance: Attendance,
+        candidates: Callable[[], Sequence[AvailableNode]],
         check: Check = nothing_refused,
         least_wait_s: float = 0.0,
     ) -> None:
         """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction."""
         super().__init__(clock)
         self._check = check
-        self._exists = exists
+        self._exists, self._attendance, self._candidates = exists, attendance, candidates
         self._least_wait_s = least_wait_s
         self._requests, self._watches = requests, watches
         self._session: _Session | None = None
@@ -95,6 +103,18 @@ class StrongClient(StrongStore):
     @property
     def is_there(self) -> bool:
         return self._exists()
+
+    @property
+    def absence(self) -> str:
+        return self._attendance.absence
+
+    async def _fail_for_absence(self) -> None:
+        """Raises ``MinorityPartition``, unless the store is back after one turn of the loop."""
+        self._requests.check_open()
+        self._requests.members()  # asks for a new store, which the owner of a restored authority may have allowed
+        await asyncio.sleep(0)  # a program that tries again in a loop must let the node find the store
+        if absence := self.absence:
+            raise MinorityPartition(f"{absence}; nothing was changed")
 
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
@@ -108,6 +128,8 @@ class StrongClient(StrongStore):
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
         txn = Txn((), reads)
         self._check(txn)
+        if self.absence:
+            await self._fail_for_absence()
         request = self._requests.submit(SubmitReads, encode_command(txn), timeout_s)
         result = decode_result(await request.future)
         if isinstance(result, TxnDone):
@@ -119,6 +141,8 @@ class StrongClient(StrongStore):
 
         The command has a number in this node's session, by which the store recognises a repetition.
         """
+        if self.absence:
+            await self._fail_for_absence()
         deadline = self.clock() + timeout_s
         async with self._slots:
             while True:
@@ -162,6 +186,8 @@ class StrongClient(StrongStore):
 
     async def _grant(self, ttl_s: float, deadline: float) -> HeldLease:
         """Get a lease outside of a session. If the command takes effect twice, the unused lease expires."""
+        if self.absence:
+            await self._fail_for_absence()
         asked_at = self.clock()
         request = self._requests.submit(
             SubmitCommands, encode_command(GrantLease(int(ttl_s * 1000))), deadline - asked_at
@@ -193,9 +219,7 @@ class StrongClient(StrongStore):
     async def status(self, timeout_s: float) -> StrongStatus:
         """The state of the group as its leader reports it or, without a leader, the member with the latest term."""
         self._requests.check_open()
-        if not self._exists():  # do not call members() here: it would create the store
-            if missing := self._requests.missing(()):
-                raise _majority_lost(missing, is_sent=False)
+        if not await self._find_store(timeout_s):
             return StrongStatus()
         found: list[StrongStatus] = []
 
@@ -206,8 +230,68 @@ class StrongClient(StrongStore):
 
         await _until(look, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
         if not found:
-            raise MinorityPartition(f"no member of the strong store answered within {timeout_s:g} s: start its nodes")
+            silent = ", ".join(self._attendance.members_up())
+            raise MinorityPartition(self.absence or f"no member of the strong store answered in time: look at {silent}")
         return max(found, key=lambda one: (one.role == "leader", one.term, one.commit_index))
+
+    async def _find_store(self, timeout_s: float) -> bool:
+        """Whether there is a store. Raises ``MinorityPartition`` if there is one, and no member is up.
+
+        It does not call ``members``, which would create the store.
+        """
+        attendance = self._attendance
+        if not self._exists() and not attendance.known:
+            await asyncio.gather(*map(self._status_of, attendance.informants()))
+
+        async def is_decided() -> bool:
+            return self._exists() or not attendance.known or bool(self.absence or attendance.missing(()))
+
+        await _until(is_decided, timeout_s)
+        if not self._exists() and attendance.known:
+            raise MinorityPartition(self.absence or attendance.explain())
+        return self._exists()
+
+    async def report(self, timeout_s: float) -> StrongStatus:
+        status = await self.status(timeout_s)
+        if not status.voters:
+            return status
+        if not status.leader:
+            self._attendance.hear(status.node_id, [voter.node_id for voter in status.voters])
+            return replace(status, absence=self._attendance.explain())
+        try:  # a leader that was cut off may not have noticed it yet
+            items, _ = await self.items(VOTERS_PREFIX, timeout_s)
+        except MinorityPartition as error:
+            return replace(status, absence=self.absence or str(error))
+        choices = Seating.of(items).choices
+        added, removed = (tuple(name for name in choices if choices[name] is vote) for vote in (True, False))
+        return replace(status, added=added, removed=removed)
+
+    async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
+        status = await self._existing(timeout_s)
+        key = f"{CHOICE_PREFIX}{name}"
+        choice = Delete(key) if vote is None else Put(key, ADDED if vote else REMOVED)
+        self._check(Txn((), (choice,)))
+        seating, nodes = Seating.of((await self.items(VOTERS_PREFIX, timeout_s))[0]), self._candidates()
+        names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
+        names += [*seating.seniors, *seating.choices]
+        if not vote and name not in names and name not in [each.partition("/")[0] for each in names]:
+            raise UsageError(f"no node {name!r} can hold the strong store{nearest(name, dict.fromkeys(names))}")
+        if refusal := refusal_of(name, vote, nodes, seating):
+            raise UsageError(f"the voters stay as they are: {refusal}")
+        await self.transact(Txn((), (choice,)), timeout_s)
+        after = seating._replace(choices={**seating.choices, name: bool(vote)})
+
+        async def is_done() -> bool:
+            now = await self.status(timeout_s)
+            voters = [voter.node_id for voter in now.voters]
+            return now.role == "leader" and (name in voters if vote else not any(map(after.is_removed, voters)))
+
+        if vote is not None and not await _until(is_done, timeout_s):
+            raise NetworkError(
+                f"the choice for {name} is stored, but the votes have not moved within {timeout_s:g} s: a node is "
+                "still getting its copy, or the leader has an earlier version of zmesh; see 'zmesh raft status'"
+            )
+        return await self.report(timeout_s)
 
     async def snapshot(self, timeout_s: float) -> StrongStatus:
         """Make all members write a snapshot of everything committed until now, and truncate their logs."""
@@ -239,7 +323,7 @@ class StrongClient(StrongStore):
                 f"{successor!r} has no vote in the strong store, and cannot lead it (those with one: {names})"
             )
         if not before.leader:
-            raise MinorityPartition("the strong store has no leader: start the voters that are missing")
+            raise MinorityPartition(self._attendance.explain())
         now = before
 
         async def has_taken_over() -> bool:
@@ -419,6 +503,8 @@ class GroupRequests:
     def _collect(self, request: GroupRequest, kind: type[SubmitCommands | SubmitReads]) -> GroupRequest:
         if not any(self._collected.values()):
             self._loop.call_soon(self._send_collected)
+        self._turn += 1
+        request.turn = self._turn
         self._collected[kind].append(request)
         return request
 
@@ -430,7 +516,7 @@ class GroupRequests:
 
     def _attempt(self, requests: list[GroupRequest], make: Callable[[int, list[bytes]], MemberRequest]) -> None:
         waiting = self._unanswered_of(requests)
-        target = self._target()
+        target = self._target(waiting[0].turn + waiting[0].sent if waiting else 0)
         if not target:
             self._retry_later(waiting, make)
             return
@@ -464,13 +550,13 @@ class GroupRequests:
             return self.missing(())
         return missed[members[0]] if all(name in missed for name in members) else ()
 
-    def _target(self) -> str:
+    def _target(self, turn: int) -> str:
+        """Each request counts its own turns: with one count for all, two requests could each stick to one member."""
         if self._leader:
             return self._leader
         listed = self.members()
         members = [name for name in listed if not self._is_lost(name, LISTED_S)] or listed
-        self._turn += 1
-        return members[self._turn % len(members)] if members else ""
+        return members[turn % len(members)] if members else ""
 
     def _is_lost(self, node_id: str, within_s: float) -> bool:
         return node_id in self._lost and self._clock() - self._lost[node_id] < within_s
@@ -560,11 +646,10 @@ class GroupRequests:
 
     # -- without a leader ----------------------------------------------------------------------------------------------
 
-    def ask_who_leads(self) -> None:
+    def ask_who_leads(self, timeout_s: float) -> asyncio.Future[bytes]:
         """Send an empty read. Members other than the leader answer with the names of the voters."""
-        if self._is_closed is None and self._probe is None:
-            request = self.submit(SubmitReads, encode_command(Txn((), ())), TIMEOUT_S)
-            request.future.add_done_callback(asyncio.Future.exception)
+        request = GroupRequest(encode_command(Txn((), ())), self._clock() + timeout_s, self._loop.create_future())
+        return self._collect(request, SubmitReads).future
 
     @property
     def is_leaderless(self) -> bool:
@@ -591,8 +676,9 @@ class GroupRequests:
         self._thread.check()
         deadline = self._clock() + timeout_s
         missed: dict[str, Sequence[str]] = {}
+        turns = count(next(self._tickets))  # a question with a short timeout must not always begin at the same member
         while self._is_closed is None and (left_s := deadline - self._clock()) > 0:
-            target = node_id or self._target()
+            target = node_id or self._target(next(turns))
             if target:
                 answer = await self._ask_once(target, make, min(left_s, self._question_s))
                 if answer is not None and (node_id or not isinstance(answer, NotLeader)):
@@ -668,11 +754,11 @@ class GroupRequest:
     first answered that there is no leader.
     """
 
-    __slots__ = ("alone_since", "data", "deadline", "future", "missed", "patience_s", "sent")
+    __slots__ = ("alone_since", "data", "deadline", "future", "missed", "patience_s", "sent", "turn")
 
     def __init__(self, data: bytes, deadline: float, future: asyncio.Future[bytes]) -> None:
         self.data, self.deadline, self.future = data, deadline, future
-        self.sent, self.patience_s = 0, ATTEMPT.first_s
+        self.sent, self.turn, self.patience_s = 0, 0, ATTEMPT.first_s
         self.missed: dict[str, Sequence[str]] = {}
         self.alone_since = NEVER
 
@@ -733,12 +819,7 @@ def _nobody_leads() -> MinorityPartition:
 
 
 def _majority_lost(missing: Sequence[str], is_sent: bool) -> MinorityPartition:
-    return MinorityPartition(
-        "most voters of the strong store cannot be reached. They may only be cut off from here: then wait for the "
-        f"network. If they have stopped, start {', '.join(missing)} again. Only if they are lost for good, restore a "
-        "copy with 'zmesh state restore FILE --strong': while they run elsewhere, that would begin "
-        f"a second store; {UNKNOWN if is_sent else 'nothing was changed'}"
-    )
+    return MinorityPartition(f"{explain_missing(missing)}; {UNKNOWN if is_sent else 'nothing was changed'}")
 
 
 # -- watches -----------------------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from zmesh.core.strong import Command, Compare, Delete, Get, Operation, Put, Ran
 from zmesh.model import RESERVED_KEYS
 from zmesh.security.access import AccessControl, explain_refusal, explain_unsealed
 from zmesh.security.policy.rules import ANYTHING, Act
+from zmesh.state.strong.voters import VOTERS_PREFIX
 from zmesh.wire.strong import (
     GroupAction,
     ManageGroup,
@@ -166,6 +167,9 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
             else:
                 yield Act.LOCK, name or ANYTHING
             return
+    if key.startswith(VOTERS_PREFIX) and act is Act.WRITE:
+        yield Act.ADMINISTER, ANYTHING
+        return
     key = key.removeprefix(WRITER_PREFIX)
     if key.startswith(RESERVED_KEYS):
         if act is Act.WRITE:

@@ -8,27 +8,30 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol, Unpack
 
 from msgspec import Struct
 
-from zmesh.core.membership.messages import NodeRecord, StrongPart
-from zmesh.core.raft import ChangeResult, RaftSettings, RaftStatus
+from zmesh.core.membership.messages import RecordChanges, StrongPart
+from zmesh.core.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
+from zmesh.core.strong import Put, Range, ReadResult, Txn
 from zmesh.errors import JournalError, KeystoreError, NetworkError
 from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.registry.registry import Registry
+from zmesh.process.tasks import Tasks
+from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security.access import AccessControl
 from zmesh.state.channel import Channel, Service
+from zmesh.state.strong.absence import MEETING_S, Attendance, VoterMemory
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
 from zmesh.state.strong.disk import MemberDisk, MemberStorage
-from zmesh.state.strong.guard import StrongGuard
+from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of
 from zmesh.state.strong.member import Member, StrongServer
-from zmesh.state.strong.store import StrongValue
-from zmesh.state.strong.voters import AvailableNode, VoterPlanner, VoterSettings
+from zmesh.state.strong.store import TIMEOUT_S, StrongValue
+from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, Seating, VoterPlanner, VoterSettings
 from zmesh.storage.files import JournalLoss
 from zmesh.wire.strong import (
-    CancelWatch,
     CommandResults,
+    DescribeGroup,
     GroupAction,
     GroupDescription,
     KeyEvents,
@@ -46,17 +49,15 @@ from zmesh.wire.strong import (
     WatchKeys,
     decode_raft,
     decode_strong,
+    encode_command,
     encode_strong,
 )
 
 logger = logging.getLogger("zmesh.strong")
 
 REVIEW_S: Final = 0.25  # between two reviews of the group, and so the longest delay before an expired lease ends
-GONE_S: Final = 1.0  # how long a voter must be gone before requests fail because of it
-KNOWN_S: Final = 3600.0  # errors no longer name a member that has been gone for so long, if others are up
 FOUNDING: Final = 0  # the ticket of a request to create the store
 SEEK_S: Final = 0.5  # between two requests to create the store
-MEETING_S: Final = 3.0  # how long a new node may need to meet the others; until then it reports none as missing
 HAND_OVER_S: Final = 0.5  # how long a leaving leader waits for another member to take over
 GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
 GIVE_UP_STEP_S: Final = 0.02
@@ -74,6 +75,13 @@ class MemberSettings(Struct, frozen=True):
     founder: Callable[[], tuple[bytes, str]] | None
     raft: RaftSettings
     rng: random.Random  # draws the election timeouts
+    memory: VoterMemory
+
+
+class Announce(Protocol):
+    """Changes this node's record."""
+
+    def __call__(self, **changes: Unpack[RecordChanges]) -> None: ...
 
 
 class StrongService:
@@ -92,36 +100,51 @@ class StrongService:
         lease_clock: Callable[[], float],
         settings: MemberSettings,
         planning: VoterSettings,
-        announce: Callable[[StrongPart], None],
+        announce: Announce,
         incidents: IncidentLog,
-        has_met: Callable[[], bool],
+        peers: StartupPeers,
         access: AccessControl,
         least_wait_s: float,
     ) -> None:
-        """``has_met`` returns whether this node has had time to meet the other nodes."""
         self.member: Member | None = None
         self._channel, self._registry, self._clock = channel, registry, clock
         self._settings, self._own = settings, settings.own
-        self._announce, self._incidents, self._has_met = announce, incidents, has_met
+        self._announce, self._incidents, self._has_met = announce, incidents, peers.are_met
         self._loop = asyncio.get_running_loop()
         self._began_at = clock()
         self._least_wait_s = least_wait_s
-        self._seen_at: dict[str, float] = {}  # the members that this node knows, and when each was last up
-        self._members_before: list[str] = []  # the members that were up at the last review
-        self._electorate: Sequence[str] = ()  # the voters that a member named, until a leader answers
+        self._is_used = False  # whether this node's program has asked for a strong key, a lock or the like
+        self._announced: tuple[str, ...] = ()  # the voters in this node's record
         self._file: MemberDisk | None = None
         self._opening: asyncio.Task[None] | None = None
         self._is_leaving = False
-        self._planner, self._voters = VoterPlanner(planning), planning.voters
+        self._planner = VoterPlanner(planning)
         self._review_at = self._seek_at = 0.0
         self._sought = 0
         self._damaged: dict[str, None] = {}  # members with damaged files, to be removed from the group
         self._access, self._guard = access, StrongGuard(self._own, access, self._keys_of)
         self._server = StrongServer(clock)
-        self._requests = GroupRequests(self._loop, clock, self._send, self.members, self._missing)
-        self._watches = WatchClient(self._loop, self._send, self.members, self._guard.check)
+        self._attendance = attendance = Attendance(
+            self._own,
+            registry,
+            peers,
+            clock,
+            settings.memory,
+            Tasks(incidents),
+            self._send_check,
+            lambda: self._requests.is_leaderless,
+        )
+        self._requests: GroupRequests = GroupRequests(self._loop, clock, self._send, self.members, attendance.missing)
+        self._watches = WatchClient(self._loop, self._send, self.members, self._check)
         self.client = StrongClient(
-            lease_clock, self._requests, self._watches, self._exists, self._guard.check, least_wait_s
+            lease_clock,
+            self._requests,
+            self._watches,
+            self._exists,
+            attendance,
+            self._candidates,
+            self._check,
+            least_wait_s,
         )
         channel.listen(Service.RAFT, self._receive_raft)
         channel.listen(Service.STRONG, self._receive_from)
@@ -132,66 +155,43 @@ class StrongService:
 
     def members(self) -> list[str]:
         """The nodes that may know the leader. If there are none, ask a node to create the store."""
-        found = [name for name in self._members_up() if name != self._own]
+        found = [name for name in self._attendance.members_up() if name != self._own]
         if self.member is not None:
             return [self._own, *found]
         if not found:
             self._seek_founder()
         return found
 
-    def _members_up(self) -> list[str]:
-        return [record.node_id for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
-
     def _keys_of(self, lease: int) -> list[str]:
         return self.member.store.keys_of(lease) if self.member is not None else []
 
     def _exists(self) -> bool:
-        return self.member is not None or bool(self._members_up())
+        return self.member is not None or bool(self._attendance.members_up())
 
-    def _is_up(self, node_id: str) -> bool:
-        return any(record.node_id == node_id for record in self._registry.records_up())
+    def _candidates(self) -> list[AvailableNode]:
+        """The nodes that are up, and may hold the store."""
+        return [node for node in self._available() if self._access.may_keep_state(node.name)]
 
-    def _missing(self, voters: Sequence[str]) -> list[str]:
-        """The voters that have been gone for a while, if the others are no majority.
+    def _available(self) -> list[AvailableNode]:
+        return [AvailableNode.of(record) for record in self._registry.records_up() if not record.client]
 
-        Without ``voters``: all known members, if all have been gone. A node that has just started reports none as
-        missing before it has met the others.
-        """
-        names = voters or list(self._seen_at)
-        gone = [name for name in names if not self._was_up_lately(name)] if self._has_met() else []
-        enough = len(voters) // 2 + 1
-        return gone if len(names) - len(gone) < enough else []
+    # -- the store's absence -------------------------------------------------------------------------------------------
 
     @property
     def has_majority(self) -> bool | None:
-        """Whether a majority of the voters is up. None if there is no store, or this node cannot tell."""
-        if self._requests.is_leaderless:
-            return False
-        if self.member is not None:
-            return not self._missing(self.member.status().configuration.voters) if self._has_met() else None
-        if self._electorate:
-            return not self._missing(self._electorate)
-        known = len(self._seen_at)
-        if not known:
-            return None
-        # One of two members may have no vote. Of more than two, some may have replaced others that are gone.
-        up, needed = sum(map(self._was_up_lately, self._seen_at)), min(known, self._voters) // 2 + 1
-        return None if known == 2 and up == 1 else up >= needed
+        """See ``MeshStatus``."""
+        return self._attendance.has_majority
 
-    def _was_up_lately(self, node_id: str) -> bool:
-        return self._clock() - self._seen_at.get(node_id, self._began_at) <= GONE_S or self._is_up(node_id)
+    def _send_check(self) -> asyncio.Future[bytes]:
+        return self._requests.ask_who_leads(max(TIMEOUT_S, self._least_wait_s))
 
-    def _note_members(self, now: float) -> None:
-        members, before = self._members_up(), self._members_before
-        self._members_before = members
-        if members and self.member is None and not set(before).issubset(members):
-            self._requests.ask_who_leads()  # the remaining members may have no vote, which only they know
-        if members:
-            lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
-            self._seen_at = lately | dict.fromkeys(members, now)
+    def _check(self, txn: Txn) -> None:
+        """Raises ``Refused``. Every node reads where shared state is placed, so that does not count as a use."""
+        self._guard.check(txn)
+        self._is_used = self._is_used or any(need != PLACING for need in needs_of(txn))
 
     def _seek_founder(self) -> None:
-        """Ask the oldest node to create the store, since it is likely to stay. If it does not, ask the next one.
+        """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one.
 
         If no node can create it, ask all others in turn: they may know members that this node cannot reach.
         """
@@ -201,9 +201,9 @@ class StrongService:
         self._seek_at = now + SEEK_S
         others = [each for each in self._registry.records_up() if not each.client]
         able = [each for each in others if each.strong is StrongPart.FOUNDER]
-        asked = able or [each for each in others if each.node_id != self._own and not self._seen_at]
+        asked = able or [each for each in others if each.node_id != self._own and not self._attendance.known]
         if asked:
-            asked.sort(key=start_of)
+            asked.sort(key=lambda record: (AvailableNode.of(record).rank, record.incarnation))
             self._send(asked[self._sought % len(asked)].node_id, ManageGroup(FOUNDING, GroupAction.FOUND))
             self._sought += 1
 
@@ -239,11 +239,17 @@ class StrongService:
             if isinstance(message, RenewLeases):
                 message = self._guard.renewable(node_id, message)
             self._server.receive(node_id, message, partial(self._send, node_id))
-        elif isinstance(message, ManageGroup) and message.action is GroupAction.FOUND:
+        else:
+            self._answer_as_outsider(node_id, message)
+
+    def _answer_as_outsider(self, node_id: str, message: StrongMessage) -> None:
+        if isinstance(message, ManageGroup) and message.action is GroupAction.FOUND:
             self._asked_to_found(node_id)
         elif isinstance(message, WatchKeys):
             self._send(node_id, WatchBroken(message.watch, 0))
-        elif not isinstance(message, CancelWatch):
+        elif isinstance(message, DescribeGroup):
+            self._send(node_id, NotLeader(message.ticket, "", list(self._attendance.known)))
+        elif isinstance(message, SubmitCommands | SubmitReads | RenewLeases | ManageGroup):
             self._send(node_id, NotLeader(message.ticket, "", []))
 
     def _refuse(self, node_id: str, message: StrongMessage) -> None:
@@ -262,12 +268,10 @@ class StrongService:
             self._server.node_lost(node_id, partial(self._send, node_id))
 
     def _receive_answer(self, node_id: str, message: StrongMessage) -> None:
-        if isinstance(message, NotLeader) and message.ticket == FOUNDING:
-            self._seen_at = dict.fromkeys(message.voters, self._began_at) | self._seen_at
-        elif isinstance(message, NotLeader):
-            self._electorate = message.voters
+        if isinstance(message, NotLeader) and not message.leader:
+            self._attendance.hear(node_id, message.voters)
         elif isinstance(message, CommandResults):
-            self._electorate = ()
+            self._attendance.answered()
         self._requests.receive(node_id, message)
         self._watches.receive(node_id, message)
 
@@ -289,13 +293,14 @@ class StrongService:
             "can have two holders. Decide which one stays. Stop the nodes that hold the other, remove strong.sqlite "
             "from their directories, and start them again"
         )
-        self._incidents.report(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
+        self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
 
     def _session_lost(self, node_id: str) -> None:
         """Handle the end of a session with a node, which normally means that the node has restarted."""
+        self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
         self._requests.node_restarted(node_id)
         self._watches.node_lost(node_id)
-        is_up = self._is_up(node_id)
+        is_up = self._attendance.is_up(node_id)
         self._server.node_lost(node_id, partial(self._send, node_id) if is_up else lambda message: None)
 
     def disconnected(self, node_id: str) -> None:
@@ -324,6 +329,7 @@ class StrongService:
 
     def start(self) -> None:
         """Continue as a member if this node was one before."""
+        self._attendance.start()
         if self._settings.storage is not None and self._settings.storage.exists():
             self._begin(self._open(b"", founds=False))
 
@@ -341,25 +347,26 @@ class StrongService:
         except (JournalError, KeystoreError) as error:
             where = str(self._settings.storage)
             reason = f"this node cannot hold the strong store: {error}"
-            self._incidents.report(IncidentKind.STRONG_FAILED, source=where, reason=reason)
+            self._incidents.begin(IncidentKind.STRONG_FAILED, source=where, reason=reason)
 
     def _asked_to_found(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
         if self._settings.founder is not None:
             self._begin(self._found_group(self._settings.founder, node_id))
-        elif self._seen_at:
-            self._send(node_id, NotLeader(FOUNDING, "", list(self._seen_at)))
+        elif known := self._attendance.known:
+            self._send(node_id, NotLeader(FOUNDING, "", list(known)))
 
     async def _found_group(self, founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
         """Create the group if this node is its founder. If the founder is gone, answer with its name."""
         group_id, name = await asyncio.to_thread(founder)
         if name == self._own:
             await self._open(group_id, founds=True)
-        elif not self._is_up(name) and self._clock() - self._began_at > MEETING_S:
-            reason = f"no node that has the strong store can be reached from here: start {name}, which began it"
-            reason = f"{reason}, or another that has it"
-            self._incidents.report(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
-            self._send(asked_by, NotLeader(FOUNDING, "", [name]))
+        elif not self._attendance.is_up(name) and self._clock() - self._began_at > MEETING_S:
+            if not self._attendance.known:  # else the store's absence is reported, with the present voters
+                reason = f"no node that has the strong store can be reached from here: start {name}, which began it"
+                reason = f"{reason}, or another that has it"
+                self._incidents.report(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
+            self._send(asked_by, NotLeader(FOUNDING, "", list(self._attendance.known or [name])))
 
     async def _open(self, group_id: bytes, *, founds: bool) -> None:
         """Open the file, and become a member of the group that it names. A new file gets ``group_id``."""
@@ -368,7 +375,7 @@ class StrongService:
         file = self._file
         if file.damage:
             reason = f"this node does not vote until the leader has added it again: {file.damage}"
-            self._incidents.report(IncidentKind.STRONG_DAMAGED, source="", reason=reason)
+            self._incidents.begin(IncidentKind.STRONG_DAMAGED, source="", reason=reason)
             return
         if group_id and not file.group_id:
             await (file.found if founds else file.enter)(group_id, self._own)
@@ -400,7 +407,9 @@ class StrongService:
                 self._loop, self._clock, file, self._send_raft, self._server, settings.raft, settings.rng
             )
             self._server.serve(self.member)
-            self._announce(StrongPart.MEMBER)
+            self._announce(strong=StrongPart.MEMBER)
+            self._incidents.end(IncidentKind.STRONG_FAILED, source=str(settings.storage))
+            self._incidents.end(IncidentKind.STRONG_DAMAGED, source="")
 
     # -- choosing the members ------------------------------------------------------------------------------------------
 
@@ -410,29 +419,50 @@ class StrongService:
         if now < self._review_at:
             return
         self._review_at = now + REVIEW_S
-        self._note_members(now)
+        member = self.member
+        status = member.status() if member is not None else None
+        self._attendance.review(now, status)
+        self.client.report_absence(self._incidents, is_quiet=not self._is_used and member is None)
         self._requests.review()
         self._watches.review()
-        self._planner.see(now, [self._own, *self.successors()])
-        if self.member is None:
+        available = self._available()
+        self._planner.see(now, available, status.configuration.voters if status is not None else ())
+        self._report_wishes(available)
+        self._announce_voters(status.configuration if status is not None and status.leader == self._own else None)
+        if member is None:
             return
         self._server.handle_timeout(now)
-        if self.member.is_leader:
-            self._review_members(now, self.member, self._planner)
+        if member.is_leader:
+            self._review_members(now, member)
 
-    def _review_members(self, now: float, member: Member, planner: VoterPlanner) -> None:
+    def _announce_voters(self, led: Configuration | None) -> None:
+        """The leader names the voters in its record, so that all nodes know whom to miss."""
+        voters = (led.outgoing or led.voters) if led is not None else ()
+        if voters != self._announced and not self._is_leaving:
+            self._announced = voters
+            self._announce(voters=voters)
+
+    def _report_wishes(self, available: Sequence[AvailableNode]) -> None:
+        count, name = self._planner.wish
+        own = next((node.voter_count for node in available if node.name == self._own), 0)
+        if own in (0, count) or not self._attendance.is_up(name):
+            self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
+        else:
+            reason = f"this node asks for {own} voters, and {name} for {count}, which applies: give all the same count"
+            self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
+
+    def _review_members(self, now: float, member: Member, heirs: Sequence[str] | None = None) -> None:
         """As the leader, make the next change towards the members that the group should have."""
-        status = member.status()
+        status, seating = member.status(), _seating_in(member)
         if not status.configuration.is_joint:
             self._readmit(status)
-        records = [record for record in self._registry.records_up() if not record.client]
-        available = [
-            AvailableNode(record.node_id, record.zone, record.incarnation, record.machine) for record in records
-        ]
-        names = [record.node_id for record in records]
+        available = self._available()
         is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
-        unfit = [*self._damaged, *(name for name in names if not self._access.may_keep_state(name))]
-        plan = planner.review(now, status.configuration, self._own, available, is_ready, unfit)
+        unfit = [*self._damaged, *(node.name for node in available if not self._access.may_keep_state(node.name))]
+        plan = self._planner.review(now, status.configuration, available, is_ready, unfit, seating, heirs)
+        if (seniors := self._planner.seniors(seating.seniors)) != seating.seniors:
+            note = encode_command(Txn((), (Put(SENIORS_KEY, " ".join(seniors).encode()),)))
+            member.pending.propose([note], lambda _results: None)
         if plan is None:
             return
         result, effects = member.machine.change(now, plan.voters, plan.learners)
@@ -478,20 +508,25 @@ class StrongService:
             return
         if len(voters) > 1:
             await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", wait_s).put(b"", ttl_s=LEAVING_S)
-        planner = VoterPlanner(VoterSettings(settle_s=0.0))
         while self._own in voters:
             noted, _ = await self.client.items(LEAVING_PREFIX, wait_s)
             leaving = [self._own, *(item.key.removeprefix(LEAVING_PREFIX) for item in noted)]
-            staying = [name for name in self.successors() if name not in leaving]
+            staying = [name for name in self._heirs(member, voters) if name not in leaving]
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
                 return
             if member.is_leader:
                 self._damaged |= dict.fromkeys(leaving)  # so that they are removed as soon as the others can vote
-                self._review_members(self._clock(), member, planner)
+                self._review_members(self._clock(), member, staying)
             elif self._file is not None and (leader := member.status().leader):
                 self._send(leader, MemberDamaged(self._file.group_id))  # the leader removes such a member at once
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
+
+    def _heirs(self, member: Member, voters: Sequence[str]) -> list[str]:
+        available, successors = self._available(), self.successors()
+        own = next(node for node in available if node.name == self._own)
+        others = [node for node in available if node.name in successors]
+        return self._planner.heirs(self._clock(), own, others, voters, _seating_in(member))
 
     def successors(self) -> list[str]:
         """The nodes that could hold the store without this one."""
@@ -501,6 +536,7 @@ class StrongService:
     async def close(self, error: NetworkError) -> None:
         """Leave the group, and close the file for the next start."""
         await self.client.close(error)
+        await self._attendance.close()
         if self._opening is not None:
             await asyncio.gather(self._opening, return_exceptions=True)
         await self._leave_group()
@@ -508,6 +544,6 @@ class StrongService:
             await asyncio.to_thread(self._file.close)
 
 
-def start_of(record: NodeRecord) -> int:
-    """When a node started, in ms by its own clock."""
-    return record.incarnation
+def _seating_in(member: Member) -> Seating:
+    (found,) = member.store.read((Range(VOTERS_PREFIX),)).answers
+    return Seating.of(found.items if isinstance(found, ReadResult) else ())

@@ -39,6 +39,7 @@ from zmesh.core.strong import (
     TxnDone,
 )
 from zmesh.errors import InternalError, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import check_state_key, check_timeout
 
 logger = logging.getLogger("zmesh.strong")
@@ -57,6 +58,7 @@ class StrongStore(ABC):
         self.clock = clock
         self.held_leases = HeldLeases(clock, self.renew, self.revoke)
         self.on_absence: list[Callable[[str], None]] = []  # they get each new ``absence``, and "" when it is over
+        self._reported = ""
 
     @property
     def absence(self) -> str:
@@ -65,6 +67,18 @@ class StrongStore(ABC):
         A store that is slow, holds a short election, or was never created is not absent. Asking costs nothing.
         """
         return ""
+
+    def report_absence(self, incidents: IncidentLog, *, is_quiet: bool) -> None:
+        """Pass on a change of ``absence``. Call this regularly; ``is_quiet`` on a node that does not need the store."""
+        absence = self.absence
+        if absence:
+            incidents.begin(IncidentKind.STRONG_STORE_ABSENT, source="strong store", reason=absence, is_quiet=is_quiet)
+        else:
+            incidents.end(IncidentKind.STRONG_STORE_ABSENT, source="strong store")
+        if absence != self._reported:
+            self._reported = absence
+            for tell in list(self.on_absence):
+                tell(absence)
 
     @property
     @abstractmethod
@@ -103,6 +117,14 @@ class StrongStore(ABC):
 
     async def status(self, timeout_s: float) -> StrongStatus:
         """The state of the group that holds the store. Raises ``UsageError`` if the store is not the mesh's own."""
+        raise UsageError(ELSEWHERE)
+
+    async def report(self, timeout_s: float) -> StrongStatus:
+        """``status``, after a check that the store works, and with the operator's choices. Raises as that does."""
+        raise UsageError(ELSEWHERE)
+
+    async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
+        """See ``State.strong_set_voter``. Raises as ``status`` does."""
         raise UsageError(ELSEWHERE)
 
     async def snapshot(self, timeout_s: float) -> StrongStatus:
@@ -188,6 +210,9 @@ class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_index: int = 0  # the last entry in the snapshot
     revision: int = 0  # the revision of the last change
     keys: int = 0  # the number of keys
+    absence: str = ""  # why the store cannot be used from this node, and which machines to start; "" if it works
+    added: tuple[str, ...] = ()  # the nodes that vote whenever they are up, by ``strong_set_voter``
+    removed: tuple[str, ...] = ()  # the nodes that get no vote, by ``strong_set_voter``
 
 
 # -- leases of this node -----------------------------------------------------------------------------------------------

@@ -1,27 +1,52 @@
-"""Which nodes hold the strong store, and which of them vote."""
+"""Which nodes hold the strong store, and which of them vote (docs/design/10-shared-state.md)."""
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from zmesh.config import NetworkConfig
+from zmesh.core.membership.messages import NodeRecord, Tenure
 from zmesh.core.raft import Configuration
+from zmesh.core.strong import KeyValue
+
+VOTERS_PREFIX: Final = "~voters/"  # the keys of ``Seating``
+SENIORS_KEY: Final = f"{VOTERS_PREFIX}seniors"
+CHOICE_PREFIX: Final = f"{VOTERS_PREFIX}choice/"  # then comes a node's name
+ADDED, REMOVED = b"add", b"remove"  # the values of those keys
+
+SPREAD_VOTERS: Final = 5  # unless a setting says otherwise: any two machines may fail
+FEWEST: Final = 3  # voters that outlast a failure; and so many nodes have a copy, even if only one of them votes
+MAX_MEMBERS: Final = 16  # above this, former voters lose their copies: the leader sends each write to all
+MAX_SENIORS: Final = 64
+RETURN_SHARE: Final = 5  # a former voter proves itself for this part of the time that it was away
+
+# The lower, the likelier that a node stays.
+RANKS: Final[Mapping[int, int]] = {Tenure.STAYS: 0, Tenure.NAMED: 0, Tenure.UNNAMED: 1, Tenure.WORKER: 2}
+NEVER_RANK: Final = 3
 
 
 class VoterSettings(Struct, frozen=True):
-    """The settings of ``VoterPlanner``.
+    """The times of ``VoterPlanner``."""
 
-    ``voters`` is odd: with one more, each decision would need another vote, and the group would survive no more
-    failures.
-    """
-
-    voters: int = 3
     settle_s: float = 2.0  # how long a node must be up before it is added
-    stay_s: float = 60.0  # and, at most, before it gets a vote that improves little, since it may be a short program
+    stay_s: float = 60.0  # and, at most, before it gets a vote, since it may be a short program
     replace_after_s: float = 10.0  # how long a member must be gone before a spare node replaces it,
     drop_after_s: float = 60.0  # and before it is removed without a replacement, if there is no spare node
+    together_s: float = 5.0  # a voter that leaves trusts a node that has started no later than this after it
+
+
+def tenure_of(config: NetworkConfig, *, is_worker: bool) -> Tenure:
+    """What a node says of itself."""
+    if config.client or config.voter is False:
+        return Tenure.NO_VOTE
+    if config.voter:
+        return Tenure.STAYS
+    if is_worker:
+        return Tenure.WORKER
+    return Tenure.UNNAMED if config.node_id is None else Tenure.NAMED
 
 
 class AvailableNode(NamedTuple):
@@ -31,6 +56,19 @@ class AvailableNode(NamedTuple):
     zone: str
     incarnation: int  # the oldest nodes are likely to stay
     machine: str  # nodes on the same machine fail together
+    tenure: int = Tenure.NAMED
+    voter_count: int = 0  # the number that it asks for; 0 for none
+
+    @classmethod
+    def of(cls, record: NodeRecord) -> AvailableNode:
+        tenure = record.tenure
+        if tenure not in RANKS and tenure != Tenure.NO_VOTE:  # it is of another version
+            tenure = Tenure.UNNAMED if "/" in record.node_id else Tenure.NAMED
+        return cls(record.node_id, record.zone, record.incarnation, record.machine, tenure, record.voter_count)
+
+    @property
+    def rank(self) -> int:
+        return RANKS.get(self.tenure, NEVER_RANK)
 
 
 class PlannedMembers(NamedTuple):
@@ -40,114 +78,300 @@ class PlannedMembers(NamedTuple):
     learners: tuple[str, ...]
 
 
-class VoterPlanner:
-    """Decides for the leader which nodes should be in the group, so that there are enough voters.
+class Seating(NamedTuple):
+    """What the store itself holds about its voters, so that every leader plans the same."""
 
-    It plans one change at a time, as Raft requires.
-    """
+    seniors: tuple[str, ...] = ()  # the nodes that have had a vote, in the order in which they first got it
+    choices: Mapping[str, bool] = {}  # the nodes that an operator has added or removed
+
+    @classmethod
+    def of(cls, items: Iterable[KeyValue]) -> Seating:
+        """Read the keys below ``VOTERS_PREFIX``."""
+        values = {item.key: item.value for item in items}
+        choices = {
+            key.removeprefix(CHOICE_PREFIX): value == ADDED
+            for key, value in values.items()
+            if key.startswith(CHOICE_PREFIX)
+        }
+        return cls(tuple(values.get(SENIORS_KEY, b"").decode(errors="replace").split()), choices)
+
+    def is_added(self, name: str) -> bool:
+        return self.choices.get(name, False)
+
+    def is_removed(self, name: str) -> bool:
+        """Removing a machine's name also removes the numbered nodes below it."""
+        return not self.choices.get(name, self.choices.get(name.partition("/")[0], True))
+
+    def may_vote(self, node: AvailableNode) -> bool:
+        return node.tenure != Tenure.NO_VOTE and not self.is_removed(node.name)
+
+    def seniority(self, name: str) -> int:
+        """The lower, the earlier the node has had a vote."""
+        return self.seniors.index(name) if name in self.seniors else MAX_SENIORS
+
+    def seniority_of_machine(self, name: str) -> int:
+        """The same for the machine, whose nodes may get each other's numbers when they restart."""
+        machines = [senior.partition("/")[0] for senior in self.seniors]
+        machine = name.partition("/")[0]
+        return machines.index(machine) if machine in machines else MAX_SENIORS
+
+
+class VoterPlanner:
+    """Decides for the leader which nodes should be in the group. It plans one change at a time, as Raft requires."""
 
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
         self._began_at: float | None = None
         self._there_since: dict[str, float] = {}
-        self._gone_since: dict[str, float] = {}
+        self._gone_since: dict[str, float] = {}  # of the members
+        self._voted: dict[str, float] = {}  # the voters that this node has seen, in order, and when each was last up
+        self._away_s: dict[str, float] = {}  # how long each of them was away before it came back
+        self._wishes: dict[str, tuple[int, float]] = {}  # by node: the number that it asks for, and when it last did
+
+    # -- on every node, since it may become the leader -----------------------------------------------------------------
+
+    def see(self, now: float, available: Sequence[AvailableNode], voters: Iterable[str]) -> None:
+        """Note which nodes are up, and which vote."""
+        began_at = self._began_at = now if self._began_at is None else self._began_at
+        for name in voters:
+            self._voted.setdefault(name, began_at)
+        for node in available:
+            if node.name in self._voted:
+                if node.name not in self._there_since:
+                    self._away_s[node.name] = now - self._voted[node.name]
+                self._voted[node.name] = now
+        if len(self._voted) > MAX_SENIORS:
+            oldest = min(self._voted, key=self._voted.__getitem__)
+            del self._voted[oldest]
+            self._away_s.pop(oldest, None)
+        self._there_since = {node.name: self._there_since.get(node.name, now) for node in available}
+        names, lately = self._there_since, now - self._settings.drop_after_s
+        self._wishes = {name: wish for name, wish in self._wishes.items() if wish[1] > lately and name not in names}
+        self._wishes |= {node.name: (node.voter_count, now) for node in available if node.voter_count}
+
+    @property
+    def wish(self) -> tuple[int, str]:
+        """The largest number of voters that a node asks for, and that node; (0, "") if none has the setting."""
+        return max(((count, name) for name, (count, _) in self._wishes.items()), default=(0, ""))
+
+    # -- on the leader -------------------------------------------------------------------------------------------------
+
+    def seniors(self, stored: Sequence[str]) -> tuple[str, ...]:
+        """The stored seniors, and then the other voters that this node has seen."""
+        seniors = list(dict.fromkeys((*stored, *self._voted)))
+        gone = [name for name in seniors if name not in self._there_since] if len(seniors) > MAX_SENIORS else []
+        forgotten = gone[: len(seniors) - MAX_SENIORS]
+        return tuple(name for name in seniors if name not in forgotten)[:MAX_SENIORS]
 
     def review(
         self,
         now: float,
         present: Configuration,
-        own: str,
         available: Sequence[AvailableNode],
         is_ready: Mapping[str, bool],
         damaged: Container[str] = (),
+        seating: Seating = Seating(),  # noqa: B008 - it cannot be changed
+        heirs: Container[str] | None = None,
     ) -> PlannedMembers | None:
-        """The next change, or None if none is needed or possible.
+        """The next change, or None if none is needed or possible. It gives votes only to nodes that are up.
 
-        ``own`` is the leader's name. ``is_ready`` says which learners have almost the whole log. ``damaged`` members
-        are removed at once.
+        ``is_ready`` says which learners have almost the whole log. ``damaged`` members are removed at once. If the
+        leader is leaving, it counts as damaged, and its ``heirs`` need not prove that they stay.
         """
-        self._note_presence(now, present, available)
-        settle_s = self._settings.settle_s
-        settled = [
-            node for node in available if now - self._there_since[node.name] >= settle_s and node.name not in damaged
-        ]
-        has_spare = any(node.name not in present.voters for node in settled)
-        lost = self._gone_for(now, self._settings.drop_after_s)
-        given_up = self._gone_for(now, self._settings.replace_after_s) if has_spare else lost
-        kept = [name for name in present.members if name not in damaged and name not in given_up]
-        machines = {node.name: node.machine for node in available}
-        wanted = self._choose(kept, settled, machines)
-        missing = [name for name in wanted if name not in present.members]
-        if missing:  # new members get the log before they can vote
+        self.see(now, available, present.voters)
+        seating = seating._replace(seniors=self.seniors(seating.seniors))
+        gone = [name for name in present.members if name not in self._there_since]
+        self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
+        fit = [node for node in available if node.name not in damaged]
+        if heirs is None:
+            settled = [node for node in fit if node.name in present.voters or self._has_settled(now, node, seating)]
+            proven = [node for node in settled if self._has_stayed(now, node, present, available, seating)]
+        else:
+            settled = proven = [node for node in fit if node.name in heirs]
+        count = self.wish[0]
+        soon = choose_voters(proven, seating, count)
+        wanted = list(dict.fromkeys((*soon, *choose_voters(settled, seating, count))))
+        members = self._members(now, present, wanted, settled, damaged, seating)
+        if missing := [name for name in members if name not in present.members]:  # they get the log before they vote
             return PlannedMembers(present.voters, (*present.learners, *missing))
-        there = {node.name for node in settled}
-        able = [name for name in wanted if name in present.voters]
-        for name in wanted:
-            is_alone = machines.get(name) not in [machines.get(other) for other in able]
-            if name in there and name not in able and is_ready.get(name) and (is_alone or self._has_stayed(now, name)):
-                able.append(name)
-        # A vote moves only to spread the voters over machines. If there will be fewer, nodes that are up keep theirs.
-        able.sort(key=lambda name: (name != own, name not in present.voters, name in self._gone_since))
-        voters = _spread(able, machines, max(self._settings.voters, len(present.voters)))
-        is_fewer = len(voters) < len(present.voters)
-        if not voters or (is_fewer and not (given_up - lost).isdisjoint(present.voters)):
-            return None  # a node that can take over a vote is still getting the log
-        learners = tuple(name for name in wanted if name not in voters)
+        able = [node for node in proven if node.name in present.voters or is_ready.get(node.name)]
+        voters = choose_voters(able, seating, count)
+        if not voters and any(name in damaged for name in present.voters):
+            voters = [node.name for node in fit if node.name in present.voters][:1]
+            if not voters:
+                return None
+        elif not voters or self._should_wait(now, present, voters, soon, damaged, seating):
+            voters = list(present.voters)
+        learners = tuple(name for name in members if name not in voters)
         is_same = (sorted(voters), sorted(learners)) == (sorted(present.voters), sorted(present.learners))
         return None if is_same else PlannedMembers(tuple(voters), learners)
 
-    def see(self, now: float, names: Iterable[str]) -> None:
-        """Note which nodes are up. Every node does so, since it may become the leader."""
-        self._began_at = now if self._began_at is None else self._began_at
-        self._there_since = {name: self._there_since.get(name, now) for name in names}
+    def _should_wait(
+        self,
+        now: float,
+        present: Configuration,
+        voters: Sequence[str],
+        soon: Sequence[str],
+        damaged: Container[str],
+        seating: Seating,
+    ) -> bool:
+        """Whether the votes stay where they are, since a voter may come back or a successor is getting the log."""
+        gone = [name for name in present.voters if name in self._gone_since]
+        if any(name in damaged for name in present.voters) or any(map(seating.is_removed, gone)):
+            return False
+        is_fewer = len(voters) < len(present.voters)
+        is_early = is_fewer and len(soon) > len(voters)
+        is_asked = any(map(seating.is_removed, present.voters)) or any(
+            seating.is_added(name) and name not in present.voters for name in voters
+        )
+        if not gone or is_asked:
+            return is_early
+        gone_s = now - max(self._gone_since[name] for name in gone)
+        # Three voters that are all up outlast a failure, and three of five do not.
+        is_safer = len(voters) >= FEWEST and 2 * (len(gone) + 1) > len(present.voters)
+        return gone_s < (self._settings.drop_after_s if is_fewer and not is_safer else self._settings.replace_after_s)
 
-    def _has_stayed(self, now: float, name: str) -> bool:
-        """Whether the node has been up for as long as this one had been before, or for ``stay_s``.
+    def _members(
+        self,
+        now: float,
+        present: Configuration,
+        wanted: Sequence[str],
+        settled: Sequence[AvailableNode],
+        damaged: Container[str],
+        seating: Seating,
+    ) -> list[str]:
+        """The nodes that should have a copy: those that will vote, those that have one, and enough others."""
+        gone_s = {name: now - since for name, since in self._gone_since.items()}
+        kept = [
+            name
+            for name in present.members
+            if name not in damaged
+            and gone_s.get(name, 0.0) < self._settings.drop_after_s
+            and not (name in gone_s and seating.is_removed(name))
+        ]
+        members = [name for name in kept if gone_s.get(name, 0.0) < self._settings.replace_after_s]
+        members = list(dict.fromkeys((*wanted, *members)))[:MAX_MEMBERS]
+        while len(members) < FEWEST and (rest := [node for node in settled if node.name not in members]):
+            used = [node.machine for node in settled if node.name in members]
+            members.append(min(rest, key=lambda node: (node.machine in used, node.rank, node.incarnation)).name)
+        return members + [name for name in kept if name not in members][: max(0, FEWEST - len(members))]
 
-        Most programs that run for seconds share a machine with a node that stays. Two of them with a vote each would
-        be a majority, which is lost when they are killed.
-        """
+    def _has_settled(self, now: float, node: AvailableNode, seating: Seating) -> bool:
+        return seating.is_added(node.name) or now - self._there_since[node.name] >= self._settings.settle_s
+
+    def _has_stayed(
+        self,
+        now: float,
+        node: AvailableNode,
+        present: Configuration,
+        available: Sequence[AvailableNode],
+        seating: Seating,
+    ) -> bool:
+        """Whether a node is no short program. Two of those with a vote each would be a majority, lost with them."""
+        if node.name in present.voters or seating.is_added(node.name):
+            return True
+        is_alone = not any(other.machine == node.machine and other.name in present.voters for other in available)
+        return (node.tenure == Tenure.STAYS and is_alone) or self._unproven_s(now, node.name, seating) <= 0
+
+    def _unproven_s(self, now: float, name: str, seating: Seating) -> float:
+        """How much longer a node must stay: in all, as long as this one had been up before it came, or ``stay_s``."""
         since = self._there_since[name]
-        return now - since >= min(self._settings.stay_s, since - (self._began_at or 0.0))
+        needed_s = since - (self._began_at or 0.0)
+        if name in seating.seniors:
+            needed_s = self._away_s.get(name, needed_s) / RETURN_SHARE
+        return min(self._settings.stay_s, needed_s) - (now - since)
 
-    def _note_presence(self, now: float, present: Configuration, available: Sequence[AvailableNode]) -> None:
-        names = [node.name for node in available]
-        self.see(now, names)
-        gone = [name for name in present.members if name not in names]
-        self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
+    # -- on a voter that leaves ----------------------------------------------------------------------------------------
 
-    def _gone_for(self, now: float, seconds: float) -> set[str]:
-        return {name for name, since in self._gone_since.items() if now - since >= seconds}
+    def heirs(
+        self, now: float, own: AvailableNode, others: Sequence[AvailableNode], voters: Sequence[str], seating: Seating
+    ) -> list[str]:
+        """The nodes that may vote once this one has left. With a short program, the vote would be lost for longer."""
+        self.see(now, [own, *others], voters)
+        seating = seating._replace(seniors=self.seniors(seating.seniors))
 
-    def _choose(self, kept: list[str], settled: Sequence[AvailableNode], machines: Mapping[str, str]) -> list[str]:
-        """Keep all members. Add nodes in the zones and on the machines that have the fewest members, the oldest first.
+        def is_trusted(node: AvailableNode) -> bool:
+            if node.name in seating.seniors or seating.is_added(node.name) or node.tenure == Tenure.STAYS:
+                return True
+            is_lesser = node.rank > own.rank and (node.machine == own.machine or node.tenure == Tenure.WORKER)
+            return not is_lesser and self._unproven_s(now, node.name, seating) <= self._settings.together_s
 
-        If members share a machine, also add a node on a machine without a member, which can take over a vote.
-        """
-        zones = {node.name: node.zone for node in settled}
-        chosen = list(kept)
-        while True:
-            rest = [node for node in settled if node.name not in chosen]
-            used = [machines.get(name, name) for name in chosen]  # a member that is gone counts as a machine of its own
-            if len(chosen) >= self._settings.voters:
-                is_spread = len(set(used)) >= self._settings.voters
-                rest = [] if is_spread else [node for node in rest if node.machine not in used]
-            if not rest:
-                return chosen
-            taken = [zones.get(name, "") for name in chosen]
-            best = min(
-                rest,
-                key=lambda node: (taken.count(node.zone), used.count(node.machine), node.incarnation, node.name),
-            )
-            chosen.append(best.name)
+        return [node.name for node in others if seating.may_vote(node) and is_trusted(node)]
 
 
-def _spread(able: Sequence[str], machines: Mapping[str, str], limit: int) -> list[str]:
-    """Choose an odd number of voters, the first of these nodes, but on as many machines as possible."""
-    count = min(len(able), limit)
-    voters: list[str] = []
-    for _ in range(count if count % 2 else count - 1):
-        used = [machines.get(name, name) for name in voters]
-        rest = [name for name in able if name not in voters]
-        voters.append(min(rest, key=lambda name: used.count(machines.get(name, name))))
-    return voters
+def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) -> list[str]:
+    """An odd number of these nodes: with one more, each decision would need another vote, and outlast no more failures.
+
+    ``count`` is the most, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the loss
+    of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first.
+    """
+    allowed = sorted(
+        filter(seating.may_vote, nodes),
+        key=lambda node: (
+            not seating.is_added(node.name),
+            node.tenure != Tenure.STAYS,
+            seating.seniority(node.name),
+            node.rank,
+            node.incarnation,
+            node.name,
+        ),
+    )
+    if not allowed:
+        return []
+    added = [node for node in allowed if seating.is_added(node.name)]
+    rank = allowed[0].rank  # nodes that are less likely to stay get no vote beside this one
+    candidates = [node for node in allowed if node in added or node.rank <= max(rank, RANKS[Tenure.UNNAMED])]
+    chosen = _one_of_each_machine(candidates, seating, count or SPREAD_VOTERS)
+    if len(chosen) < FEWEST:
+        first = chosen[0]
+        chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
+        chosen = chosen[: count or FEWEST]
+    size = max(_odd(len(chosen)), len(added) | 1)
+    spare = _one_of_each_machine(candidates, seating, size) if len(added) > 1 else []
+    names = list(dict.fromkeys(node.name for node in (*added, *chosen, *spare, *allowed)))
+    return names[: _odd(min(size, len(names)))]
+
+
+def _one_of_each_machine(nodes: Sequence[AvailableNode], seating: Seating, most: int) -> list[AvailableNode]:
+    """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
+    firsts: dict[str, AvailableNode] = {}
+    seniority: dict[str, int] = {}
+    for node in nodes:
+        firsts.setdefault(node.machine, node)
+        seniority[node.machine] = min(seniority.get(node.machine, MAX_SENIORS), seating.seniority_of_machine(node.name))
+    rest, chosen = list(firsts.values()), list[AvailableNode]()
+    while rest and len(chosen) < most:
+        zones = [node.zone for node in chosen]
+        best = min(
+            rest, key=lambda node: (not seating.is_added(node.name), seniority[node.machine], zones.count(node.zone))
+        )
+        rest.remove(best)
+        chosen.append(best)
+    return chosen
+
+
+def _odd(number: int) -> int:
+    return number if number % 2 else number - 1
+
+
+def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], seating: Seating) -> str:
+    """Why an operator cannot give a node a vote, or take it away; "" if that is safe. ``nodes`` may hold the store."""
+    if vote is None:
+        return ""
+    after = seating._replace(choices={**seating.choices, name: vote})
+    voters = choose_voters(nodes, after, 0)
+    if not vote:
+        return "" if voters else f"no other node that may vote is up: start one, or keep the vote of {name}"
+    node = next((node for node in nodes if node.name == name), None)
+    if node is None:
+        return f"{name} is not up, is a client, or may not hold all keys under the mesh's policy"
+    if node.tenure == Tenure.NO_VOTE:
+        return f"{name} was started with --no-voter, or voter=False: start it without that"
+    added = [node.name for node in nodes if after.is_added(node.name) and after.may_vote(node)]
+    if not set(added).issubset(voters):
+        others = ", ".join(other for other in added if other != name)
+        return (
+            f"with {others}, that makes {len(added)} voters, and an even number outlasts no more failures than one "
+            "fewer: start another node, or release one with 'zmesh raft auto NODE'"
+        )
+    return ""
