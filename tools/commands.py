@@ -25,6 +25,7 @@ import zmesh
 import zmesh.security
 from zmesh.config import NetworkConfig, parse_peer_address, user_path
 from zmesh.errors import JournalError, KeystoreError, RequestTimeout, UnknownAgent, UsageError
+from zmesh.gateway.nesting import for_json
 from zmesh.model import (
     AgentNode,
     Capability,
@@ -1138,13 +1139,13 @@ async def drain(context: CommandContext, node: str | None = None, end: bool = Fa
 
 def _value_fields(key: str, kind: str, value: Any) -> dict[str, object]:
     """A value in a form for JSON; null if the key has no value."""
-    shown = payload_fields(value) if isinstance(value, bytes) else {"value": msgspec.to_builtins(value)}
+    shown = payload_fields(value) if isinstance(value, bytes) else {"value": for_json(value)}
     return {"key": key, "kind": kind, **shown}
 
 
 def _value_text(value: Any) -> str:
     if not isinstance(value, bytes):
-        value = json.dumps(msgspec.to_builtins(value), ensure_ascii=False).encode()
+        value = json.dumps(for_json(value), ensure_ascii=False).encode()
     return payload_text(value)
 
 

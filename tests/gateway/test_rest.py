@@ -465,3 +465,26 @@ async def test_a_sender_that_has_gone_does_not_wait_for_the_handler(desk):
     sender.said.put_nowait({"type": "http.disconnect"})
     async with asyncio.timeout(1.0):
         assert (await sender.status(), await sender.part()) == (499, b"")
+
+
+@at_desk
+async def test_a_shared_value_that_is_nested_deeply_hides_no_other_values(desk):
+    token, deep = desk.token(), []
+    for _ in range(1000):
+        deep = [deep]
+    while True:  # the deepest one that can be written here
+        try:
+            await desk.network.state.register("deep").set(deep)
+            break
+        except zmesh.UsageError:
+            (deep,) = deep
+    status, listed = await desk.call("GET", "/v1/state", token)
+    assert (status, b"nested too deeply to be shown" in listed) == (200, True)
+
+
+@at_desk
+async def test_a_huge_timeout_is_no_internal_error(desk):
+    token = desk.token()
+    stream = desk.begin("POST", "/v1/stream/7?idle_timeout_s=1e308", token, b"a")
+    assert (await stream.status(), (await stream.event())[0], (await stream.event())[0]) == (200, "item", "end")
+    await stream.part()

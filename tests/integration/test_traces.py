@@ -64,6 +64,7 @@ def test_a_request_through_four_agents_with_a_killed_node_and_a_retry_is_one_tra
         ("process 5", "SERVER", "ValueError"),
         ("request 5", "CLIENT", "HandlerFailed"),
     ]
+    assert {"request", "process"} <= {span["name"] for span in found["spans"]}, "a random id is in no name"
     assert way[1]["attributes"]["messaging.message.id"] == found["asked"]
     assert found["why"] == root["trace"]
     assert f"trace {root['trace']}" in found["text"]

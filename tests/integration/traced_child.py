@@ -92,6 +92,7 @@ async def _ask(home: str) -> None:
         items = [item async for item in asker.stream(STORE, b"as items")]
         with suppress(zmesh.HandlerFailed):
             await asker.request(STORE, b"", timeout_s=PATIENCE_S)
+        await asker.request((await desk.register_agent(handler=lambda _: None)).agent_id, timeout_s=PATIENCE_S)
         (left,) = desk.registry.agents(capability="work", status=zmesh.NodeStatus.ACTIVE)
         others = await asker.request(SPANS + left.agent_id - WORKER, timeout_s=PATIENCE_S)
         said = await desk.why(ids[0])

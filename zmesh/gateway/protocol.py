@@ -8,11 +8,11 @@ message, or as MessagePack.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import Annotated, Any, Final, Protocol, TypeAlias, cast
 
 import msgpack
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from zmesh import RegistryEventKind
 from zmesh.errors import MessageTooLarge, UsageError
@@ -290,7 +290,7 @@ class PutOp(_FromClient):
     data: bytes | None = None
     consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     ttl_s: float | None = None
-    seen: dict[str, int] | None = None
+    seen: dict[str, Annotated[int, Meta(ge=0, le=2**63 - 1)]] | None = None
 
 
 class AddOp(_FromClient):

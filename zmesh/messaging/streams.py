@@ -23,6 +23,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType
 from zmesh.process.loop import LoopThread
 from zmesh.wire.data import Kind, encode_credit, encode_watch
+from zmesh.wire.limits import MAX_TTL_MS
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -95,8 +96,8 @@ class RequestOpener:
         self._requests.follow(outbox, number, followed)
         if self.tracing.is_on:
             self.tracing.request_sent(f"{outbox.receipt_prefix}{number:x}")
-        interval_ms = max(1, int(followed.idle_s * 1000 / WORDS_IN_SILENCE)) if followed.idle_s < inf else 0
-        if interval_ms:
+        if followed.idle_s < inf:
+            interval_ms = max(1, int(min(followed.idle_s * 1000 / WORDS_IN_SILENCE, MAX_TTL_MS)))
             outbox.append_about(Kind.WATCH, route, number, encode_watch(interval_ms))
         if followed.sink is not None:
             granted = followed.sink.begin()

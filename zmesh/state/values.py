@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import reprlib
 import struct
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -336,7 +337,7 @@ def encode_value(value: Any) -> bytes:
     try:
         data = _encode(value)
     except (TypeError, OverflowError, ValueError, RecursionError) as error:
-        raise UsageError(f"{value!r:.80} cannot be shared ({error}): use {PLAIN_DATA}") from None
+        raise UsageError(f"{reprlib.repr(value)} cannot be shared ({error}): use {PLAIN_DATA}") from None
     if (part := _converted(value)) is not None:
         raise UsageError(f"{part!r:.80} would come back as another type than {type(part).__name__}: use {PLAIN_DATA}")
     if len(data) > VALUE_BYTES:
@@ -364,7 +365,16 @@ def is_nested(data: bytes | int) -> bool:
 
 
 def decode_value(data: bytes | int) -> Any:
-    return _decode(data) if isinstance(data, bytes) else data
+    """Raises ``UsageError`` for more than 1,024 levels, which only a writer with Python 3.12 or newer can encode."""
+    try:
+        return _decode(data) if isinstance(data, bytes) else data
+    except RecursionError:  # the writer had fewer calls on its stack than this reader
+        import msgpack  # needs no stack, and is rarely used
+
+        try:
+            return msgpack.unpackb(data)
+        except msgpack.StackError:
+            raise UsageError("this shared value is nested too deeply to be read: write a flatter one") from None
 
 
 # -- versioned bytes ---------------------------------------------------------------------------------------------------
