@@ -28,7 +28,7 @@ from zmesh.core.raft import (
 from zmesh.core.raft.log import Log
 from zmesh.errors import ProtocolViolation
 from zmesh.wire.limits import FRAME_BYTES
-from zmesh.wire.strong import decode_raft, encode_raft
+from zmesh.wire.strong import decode_raft, encode_raft, histories_in, with_histories
 
 NUMBERS = st.integers(0, (1 << 63) - 1)
 GROUPS = st.binary(min_size=1, max_size=64)
@@ -66,7 +66,7 @@ MESSAGES = st.one_of(
 )
 
 
-VECTORS = accepted("09-raft")
+VECTORS = accepted("09-raft", "message")
 WRONG = refused("09-raft")
 
 
@@ -82,6 +82,15 @@ def test_a_vector_is_made_again_by_both_codecs(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     assert msgpack.packb(meaning) == data
     assert encode_raft(decode_raft(data)) == data
+
+
+def test_histories_follow_a_message_that_reads_the_same_without_them() -> None:
+    ((data, meaning),) = accepted("09-raft", "histories").values()
+    message = decode_raft(data)
+    assert histories_in(encode_raft(message), message) is None
+    assert with_histories(encode_raft(message), histories_in(data, message)) == data
+    with pytest.raises(ProtocolViolation):
+        histories_in(msgpack.packb([*msgpack.unpackb(data)[:-1], dict.fromkeys(meaning[-1], ())]), message)
 
 
 @given(MESSAGES)

@@ -6,13 +6,14 @@ The specifications are docs/spec/09-raft.md, 11-strong-store.md and 12-shared-st
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta
 
 from zmesh.core.raft import Append, Configuration, EntryKind, RaftMessage
+from zmesh.core.raft.histories import History, HistoryTable
 from zmesh.core.strong import (
     KEY_CHARACTERS,
     MAX_OPERATIONS,
@@ -54,6 +55,28 @@ def decode_raft(data: bytes) -> RaftMessage:
     if isinstance(message, Append):
         _check_entries(message)
     return message
+
+
+_SHORT_ARRAY: Final = 0x90  # MessagePack's head of an array of up to 15 elements, plus their number
+_decode_elements: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_decode_histories: Final = msgspec.msgpack.Decoder(HistoryTable).decode
+
+
+def with_histories(data: bytes, table: Mapping[str, History]) -> bytes:
+    """Append the histories of members to an encoded message, as an element that earlier versions ignore."""
+    return b"".join((bytes((data[0] + 1,)), memoryview(data)[1:], _encode(table)))
+
+
+def histories_in(data: bytes, message: RaftMessage) -> dict[str, History] | None:
+    """The histories that were appended to a message, which ``data`` decodes to. Raises ``ProtocolViolation``."""
+    known = 1 + len(message.__struct_fields__)
+    if data[0] == _SHORT_ARRAY + known:
+        return None
+    try:
+        elements = _decode_elements(data)
+        return _decode_histories(elements[known]) if len(elements) > known else None
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_raft", str(error)) from None
 
 
 def _check_entries(message: Append) -> None:

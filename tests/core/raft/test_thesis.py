@@ -18,6 +18,7 @@ from zmesh.core.raft import (
     Configuration,
     EntryKind,
     InstallSnapshot,
+    LogEnd,
     Raft,
     RaftSettings,
     ReadsLost,
@@ -135,6 +136,8 @@ def test_new_voters_are_learners_first() -> None:
     group.add("c")
     assert change(group, "a", "bc") is ChangeResult.STARTED
     group.run()
+    assert change(group, "abc") is ChangeResult.BEHIND, "c has no log yet"
+    group.pass_time(0.3)
     assert change(group, "abc") is ChangeResult.STARTED
     group.run()
     group.pass_time(0.5)
@@ -518,3 +521,13 @@ def test_refusals_of_the_past_do_not_send_a_leader_back() -> None:
     group.run()
     group.write("a", "under way")
     assert raft.receive(group.now, "b", Rejected(GROUP_ID, 1, 9, 2, 0, 0)) == []
+
+
+def test_member_that_began_with_an_empty_log_votes_only_for_logs_that_reach_its_floor() -> None:
+    group = Group("abc")
+    group.rafts["b"].set_floor(0.0, LogEnd(1, 5))
+    group.cut = {"a": None}
+    for name in "bc":
+        group.time_out(name)
+        group.run()
+    assert [raft.status(0.0).term for raft in group.rafts.values()] == [0, 0, 0]

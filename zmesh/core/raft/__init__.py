@@ -1,7 +1,8 @@
 """Raft: a replicated log, agreed by a majority (docs/design/10-shared-state.md, docs/spec/09-raft.md).
 
 ``machine`` has the node, its roles and the handling of messages. ``leader`` replicates a leader's log to the others.
-``log`` has the state that all roles share. ``messages`` has all inputs and outputs.
+``log`` has the state that all roles share. ``messages`` has all inputs and outputs. ``histories`` notices a disk that
+was set back.
 """
 
 from zmesh.core.raft.leader import ChangeResult
@@ -17,6 +18,7 @@ from zmesh.core.raft.messages import (
     EntryRun,
     HardState,
     InstallSnapshot,
+    LogEnd,
     PeerStatus,
     Persist,
     PieceStored,
@@ -56,6 +58,7 @@ __all__ = [
     "EntryRun",
     "HardState",
     "InstallSnapshot",
+    "LogEnd",
     "PeerStatus",
     "Persist",
     "PieceStored",

@@ -293,9 +293,11 @@ class Leader:
         return ChangeResult.STARTED
 
     def _is_ready_to_vote(self, name: str) -> bool:
-        """Whether a learner has nearly all of the log."""
+        """Whether a learner has nearly all of the log. One that has none would refuse every vote."""
         peer = self.peers.get(name)
-        return peer is not None and self.replica.log.last_index - peer.match <= self.replica.settings.behind_entries
+        if peer is None or not peer.match:
+            return False
+        return self.replica.log.last_index - peer.match <= self.replica.settings.behind_entries
 
     def _append_configuration(self, now: float, configuration: Configuration) -> None:
         """Append a configuration. It takes effect at once on each node that appends it."""

@@ -15,6 +15,7 @@ from zmesh.core.raft.messages import (
     EntryKind,
     EntryRun,
     HardState,
+    LogEnd,
     Persist,
     RaftEffect,
     RaftMessage,
@@ -52,6 +53,7 @@ class Replica:
         self.log = Log(stored.point.index, stored.point.term)
         self.effects: list[RaftEffect] = []
         self.urgent_attempts = 0  # to elect a leader since the last one's process ended; 0: it has not
+        self.floor = LogEnd(0, 0)  # see ``Raft.set_floor``
         self._rng = rng
         self._unpersisted_sends: list[Send] = []
         self._load(stored)
@@ -79,6 +81,8 @@ class Replica:
         Without this node that change might never be committed (Ongaro, "Consensus: bridging theory and practice", 2014,
         section 4.2.2).
         """
+        if (self.log.last_term, self.log.last_index) < self.floor:
+            return False
         for index, configuration in reversed(self.configurations):
             if configuration.is_voter(self.name):
                 return True
@@ -125,7 +129,8 @@ class Replica:
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log that ends there has everything that this node may know to be committed (the paper, 5.4.1)."""
-        return (last_term, last_index) >= (self.log.last_term, self.log.last_index)
+        end = last_term, last_index
+        return end >= (self.log.last_term, self.log.last_index) and end >= self.floor
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 

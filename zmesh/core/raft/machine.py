@@ -16,6 +16,7 @@ from zmesh.core.raft.messages import (
     Append,
     Appended,
     InstallSnapshot,
+    LogEnd,
     PieceStored,
     RaftEffect,
     RaftMessage,
@@ -170,6 +171,25 @@ class Raft:
             if not isinstance(self._role, Follower):
                 self.become_follower(now, self.replica.term)
         return self._finish(now)
+
+    def set_floor(self, now: float, floor: LogEnd) -> list[RaftEffect]:
+        """Vote only for logs that reach ``floor``, this node's own included.
+
+        A node that begins with an empty log may have acknowledged entries before, under the same name.
+        """
+        self.replica.floor = floor
+        if isinstance(self._role, Follower) and self.replica.configuration.electorate == (self.replica.name,):
+            self._role.deadline = now
+        return self._finish(now)
+
+    def has_reached(self, end: LogEnd) -> bool:
+        return (self.replica.log.last_term, self.replica.log.last_index) >= end
+
+    @property
+    def kept(self) -> tuple[int, int]:
+        """The term on the disk, and its last committed entry. Neither ever decreases, also not after a restart."""
+        replica = self.replica
+        return replica.disk.hard_state.term, min(replica.commit, replica.disk.stable)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 

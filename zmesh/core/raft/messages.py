@@ -122,6 +122,13 @@ class EntryRun(NamedTuple):
     payloads: Annotated[list[bytes], Meta(min_length=1, max_length=MAX_ENTRIES)]
 
 
+class LogEnd(NamedTuple):
+    """The term and the index of a log's last entry. The greater end is that of the log that is more up to date."""
+
+    term: Number
+    entries: Number
+
+
 def count_entries(runs: Iterable[EntryRun]) -> int:
     return sum([len(run.payloads) for run in runs])
 
