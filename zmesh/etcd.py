@@ -525,7 +525,7 @@ def decode(data: bytes, kind: type[T]) -> T:
     """Decode an answer. Raises ``PeerError`` if it is not from etcd."""
     try:
         return msgspec.json.decode(data, type=kind, strict=False)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise PeerError(f"this is not an answer from etcd: {data[:MAX_SHOWN]!r} ({error})") from None
 
 

@@ -306,6 +306,6 @@ class EtcdCatalog:
 def _announced(item: EtcdKeyValue) -> Announcement | None:
     try:
         return msgspec.json.decode(item.value, type=Announcement)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         logger.info("the key %r in etcd describes no node: %s", item.key, error)
         return None

@@ -185,7 +185,7 @@ def entries_in(url: str, data: bytes) -> Listing:
     """Decode the instances in an answer that describe nodes. Raises ``PeerError`` if it is no answer of a Consul."""
     try:
         instances = msgspec.json.decode(data, type=list[_Instance])
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise PeerError(f"{url} is not a Consul: {data[:MAX_SHOWN]!r} ({error})") from None
     found: dict[str, Announcement] = {}
     for service in (instance.service for instance in instances):
