@@ -86,6 +86,8 @@ class IncidentKind(enum.StrEnum):
     INTERNAL_ERROR = "internal_error"  # a background task failed because of a bug in zmesh
     SHARED_AGENT_ID = "shared_agent_id"  # two nodes have an agent with the same id
     LAGGING_SUBSCRIBER = "lagging_subscriber"  # a peer cannot keep up with this node's group messages
+    LAGGING_AGENT = "lagging_agent"  # an agent of this node does not take the messages of a group, or broadcasts
+    HANDLERS_STUCK = "handlers_stuck"  # an agent runs as many handlers as it may, none returns, and messages wait
     TOO_MANY_GROUPS = "too_many_groups"  # a peer publishes to more groups than this node can follow
     DEAD_LETTER = "dead_letter"  # the handler of a durable message has failed too often
     DEAD_LETTER_DROPPED = "dead_letter_dropped"  # the oldest dead letters were deleted because of the limit

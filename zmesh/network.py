@@ -160,6 +160,7 @@ class AgentNetwork:
         weight: int = 1,
         mailbox_limit: int = DEFAULT_LIMIT,
         overflow: Overflow = Overflow.BLOCK,
+        concurrency: int | None = None,
         payload_views: bool = False,
     ) -> Agent:
         """Add an agent to this node and announce it to the mesh. Without an ``agent_id``, it gets an unused one.
@@ -175,6 +176,9 @@ class AgentNetwork:
         The mailbox holds up to ``mailbox_limit`` messages and a quarter of ``window_bytes``. When it is full,
         ``overflow`` decides whether senders wait (BLOCK, which does not delay messages to other agents) or messages are
         dropped. Dropped messages are counted as ``lost_overflow``, and dropped requests fail with ``MailboxFull``.
+
+        At most ``concurrency`` calls of the handler run at a time; further messages wait in the mailbox. The default is
+        ``NetworkConfig.handler_concurrency``, but with DROP_OLDEST and DROP_NEWEST no more than ``mailbox_limit``.
 
         With ``payload_views``, the payload of a message from another process on this machine may be a read-only
         ``memoryview`` of shared memory. This saves a copy for payloads from 16 KiB on. The view stays valid and
@@ -192,6 +196,7 @@ class AgentNetwork:
             mailbox_limit,
             overflow,
             payload_views=payload_views,
+            concurrency=concurrency,
         )
         self._own.policy.warn_of(agent.capabilities)
         return agent

@@ -209,19 +209,16 @@ async def test_a_node_that_joins_later_gets_the_broadcasts_from_then_on(
     assert mesh.nodes[5].statistics().lost_topic_gap == 0
 
 
-@pytest.mark.parametrize(("count", "is_all_held"), [(400, True), pytest.param(1000, False, marks=pytest.mark.slow)])
 @simulated
-async def test_a_node_that_does_not_read_makes_the_origin_wait_and_then_catches_up_or_counts(
-    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, count: int, is_all_held: bool
+async def test_an_agent_that_does_not_read_stops_no_tree_and_counts_what_it_misses(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     near_size(monkeypatch, 1)
     speakers, ears = await grow(mesh, 4, window_bytes=64 * KIB)
     slow = await mesh.nodes[0].register_agent(100)  # nobody reads what it is sent
-    size = 10_000  # in all, more than the first credit of three links
+    count, size = 400, 10_000  # in all, more than the first credit of three links
     await broadcast(speakers[1], [b"%06d" % number + bytes(size) for number in range(count)])
-    await until(lambda: len(ears[2].heard) == count, "the others hear all")
-    assert sum(node.statistics().lost_lagging_subscriber for node in mesh.nodes) > 0, "it was not waited for"
-    assert len(ears[0].heard) < count, "what came to its node stopped there"
+    await until(lambda: len(ears[0].heard) == len(ears[2].heard) == count, "the others hear all, on its node too")
     heard: list[int] = []
 
     async def catch_up() -> None:
@@ -232,4 +229,3 @@ async def test_a_node_that_does_not_read_makes_the_origin_wait_and_then_catches_
     await until(lambda: len(heard) + mesh.nodes[0].statistics().lost_topic_gap == count, "each is heard or counted")
     reading.cancel()
     assert heard == sorted(dict.fromkeys(heard))
-    assert (mesh.nodes[0].statistics().lost_topic_gap == 0) == is_all_held, "what is held is not lost"

@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Container, Hashable, Sequence
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct, field
@@ -39,7 +39,8 @@ __all__ = [
 # A frame is held until every subscriber has reported that it has it. If a subscriber makes no progress for
 # ``LAG_LIMIT_S`` seconds, the publisher stops waiting for it, because one stopped process must not stop the mesh.
 # Messages that are no longer held are then lost to that subscriber. It still gets the topic's position, so that it can
-# count them, and catch up.
+# count them, and catch up. Nobody waits for a subscriber that is known to be dead. It may only be cut off for a moment,
+# so its frames are held as long as they take no more than half of the room.
 
 LAG_LIMIT_S: Final = 5.0
 TAIL_WAIT: Final = Backoff(0.2, 2.0)  # of silence, after which a subscriber is sent the topic's position
@@ -105,14 +106,27 @@ class PastTopic(Struct, frozen=True):
 class TopicPublisher:
     """Holds the published frames of a topic, and sends subscribers those that they miss."""
 
-    __slots__ = ("_held", "_is_listened_to", "_lag_s", "_past", "_window", "held_bytes", "next_record", "subscribers")
+    __slots__ = (
+        "_away",
+        "_held",
+        "_is_listened_to",
+        "_lag_s",
+        "_past",
+        "_window",
+        "held_bytes",
+        "next_record",
+        "subscribers",
+    )
 
     def __init__(
         self,
         window_bytes: int,
         past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
         least_wait_s: float = 0.0,
+        away: Container[str] = (),
     ) -> None:
+        """``away`` has the nodes that are dead or have left. Call ``release`` when one is added."""
+        self._away = away
         self._lag_s = max(LAG_LIMIT_S, least_wait_s)
         self._window = window_bytes
         self._held: deque[_HeldFrame] = deque()
@@ -148,7 +162,9 @@ class TopicPublisher:
     @property
     def acked(self) -> int:
         """Every subscriber that publishing waits for has all messages below this number."""
-        return min((s.position for s in self.subscribers.values() if not s.lagging), default=self.next_record)
+        away = self._away
+        positions = (s.position for node_id, s in self.subscribers.items() if not s.lagging and node_id not in away)
+        return min(positions, default=self.next_record)
 
     def is_subscribed(self, node_id: str) -> bool:
         return node_id in self.subscribers
@@ -165,6 +181,8 @@ class TopicPublisher:
             self._held.append(_HeldFrame(self.next_record, count, data))
             self.held_bytes += len(data)
         self.next_record += count
+        if self._away:
+            self.release()
         if not self._is_listened_to:
             return self.send_directly(data)
         return ()
@@ -195,7 +213,7 @@ class TopicPublisher:
 
     def remove(self, node_id: str) -> None:
         if self.subscribers.pop(node_id, None) is not None:
-            self._release()
+            self.release()
 
     def receive_position(self, now: float, node_id: str, position: int) -> None:
         """Note that a subscriber has every message below ``position``."""
@@ -207,7 +225,7 @@ class TopicPublisher:
         subscriber.lagging = False
         subscriber.tail_wait_s = TAIL_WAIT.first_s
         subscriber.tail_at = now + TAIL_WAIT.first_s
-        self._release()
+        self.release()
 
     def receive_repair_request(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Send a subscriber the held frames from ``position`` on."""
@@ -236,7 +254,7 @@ class TopicPublisher:
                     effects.append(TellSubscriber(node_id, PublisherNote.SUBSCRIBED, subscriber.position))
                 effects.append(TellSubscriber(node_id, PublisherNote.TAIL, self.next_record))
         if effects:
-            self._release()
+            self.release()
         return tuple(effects)
 
     def next_deadline(self) -> float | None:
@@ -257,9 +275,17 @@ class TopicPublisher:
             subscriber = self.subscribers[node_id] = _Subscriber(position, now, now + TAIL_WAIT.first_s)
         return subscriber
 
-    def _release(self) -> None:
+    def release(self) -> None:
+        """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
         acked, held = self.acked, self._held
-        while held and held[0].first + held[0].count <= acked:
+        kept = (
+            min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
+            if self._away
+            else acked
+        )
+        while held and (end := held[0].first + held[0].count) <= acked:
+            if end > kept and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
+                break
             self.held_bytes -= len(held.popleft().data)
 
 
@@ -393,7 +419,7 @@ class TopicSubscriber(Generic[T]):
             return [TellPublisher(self.expected, repair=True)]
         # No position is reported while handlers hold half of the window, so that the publisher waits: this is the
         # backpressure.
-        if self._position_at is not None and now >= self._position_at and not self._is_full:
+        if self._position_at is not None and now >= self._position_at and not self.is_full:
             self._position_at = None
             self._unreported_bytes = 0
             return [TellPublisher(self.expected, repair=False)]
@@ -401,7 +427,7 @@ class TopicSubscriber(Generic[T]):
 
     def next_deadline(self) -> float | None:
         repair_at = None if self._has_no_room else self._repair_at
-        position_at = None if self._is_full else self._position_at
+        position_at = None if self.is_full else self._position_at
         return min((at for at in (repair_at, position_at) if at is not None), default=None)
 
     @property
@@ -411,7 +437,8 @@ class TopicSubscriber(Generic[T]):
         return self.expected is not None and not is_waiting
 
     @property
-    def _is_full(self) -> bool:
+    def is_full(self) -> bool:
+        """Whether handlers hold so much that the publisher is made to wait."""
         return self.held_bytes >= self._window // 2
 
     @property

@@ -34,6 +34,7 @@ from zmesh.messaging.arguments import (
     check_seconds,
     check_terms,
     checked_capabilities,
+    checked_concurrency,
     checked_group_name,
     checked_label,
     checked_last,
@@ -345,9 +346,9 @@ class Agent:
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:
         """Call ``callback(missed)`` when this agent has missed messages of a group, or broadcasts, for good.
 
-        This happens if the agent's node was too slow: it made no progress for 5 s while the publisher continued. The
-        callback, a plain function, is called once for each gap, between the messages before and after it. None removes
-        the callback. Raises ``UsageError``.
+        This happens if the agent or its node did not keep up for seconds while the publisher continued, or while a
+        policy forbade the group. The callback, a plain function, is called once for each gap, before the messages after
+        it arrive. None removes the callback. Raises ``UsageError``.
         """
         self._messenger.check_open(self)
         self._groups.on_missed(self.agent_id, callback)
@@ -739,7 +740,7 @@ class Messenger:
             self._until_known,
             request_timeout_s,
         )
-        self.queues = Queues(runtime, registry, self.router, self._append)
+        self.queues = Queues(runtime, registry, self.router, plane.requests, self._append)
         self.groups = Groups(plane, seal, self.queues, self.announce, announce_publisher, peers)
         self.health = HealthMonitor(self._announce_health)
         self._agents: dict[int, Agent] = {}
@@ -774,6 +775,7 @@ class Messenger:
         overflow: Overflow = Overflow.BLOCK,
         *,
         payload_views: bool = False,
+        concurrency: int | None = None,
     ) -> Agent:
         """Make an agent of this node. Raises ``AgentExists``, ``UsageError``."""
         is_lasting = agent_id is not None
@@ -782,12 +784,14 @@ class Messenger:
         names = checked_capabilities(capabilities)
         check_agent(agent_id, names, handler, metadata, health, weight)
         check_mailbox(mailbox_limit, overflow)
+        usual, has_handler = self._handler_concurrency, handler is not None
+        concurrency = checked_concurrency(concurrency, usual, mailbox_limit, overflow, has_handler=has_handler)
         if agent_id in self._agents:
             raise AgentExists(f"agent {agent_id} is registered on this node already")
         if len(self._agents) >= MAX_AGENTS:
             raise UsageError(f"a node holds at most {MAX_AGENTS} agents")
         mailbox = self._mailboxes.open(
-            agent_id, handler, self._handler_concurrency, mailbox_limit, overflow, takes_views=payload_views
+            agent_id, handler, concurrency, mailbox_limit, overflow, takes_views=payload_views
         )
         agent = self._agents[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
         self.health.watch(agent_id, health)
@@ -969,20 +973,29 @@ class Messenger:
         waits_alone = len(payload) > INLINE_BYTES or ttl_ms or priority > MessagePriority.NORMAL
         if message_type is MessageType.COMMAND and priority is MessagePriority.NORMAL and not ttl_ms:
             agent._remember_capability(to, router)
+        expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
         while True:
             self.check_open(agent)
             destination, outbox = router.choose_open(to, from_agent)
             terms = int(message_type), int(priority), ttl_ms, self.tracing.headers()
             route = Route(outbox, Kind.MESSAGE, destination.agent_id, from_agent, *terms)
-            if (
-                waits_alone
-                or has_room(outbox, destination.agent_id)
-                or not await router.wait_for_room(to, from_agent, len(payload))
-            ):
-                number = await self._append(route, payload)
-                if to.choice in COUNTED:
-                    router.sent(destination, outbox, number, 1)
-                return Receipt(outbox, number)
+            try:
+                if has_room(outbox, destination.agent_id) and len(payload) <= ATTACHMENT_BYTES:
+                    number = await self._append(route, payload)
+                elif waits_alone or not await self.requests.unless_dead(
+                    outbox, router.wait_for_room(to, from_agent, len(payload))
+                ):
+                    number = await self.requests.unless_dead(outbox, self._append(route, payload))
+                else:
+                    continue
+            except PeerLost:  # the message has not left, or not all of it, so another agent can have it
+                if outbox.closed is not None and self._is_current(outbox):
+                    raise
+                ttl_ms = ttl_ms and max(1, int((expires_at - self._runtime.clock()) * 1000))
+                continue
+            if to.choice in COUNTED:
+                router.sent(destination, outbox, number, 1)
+            return Receipt(outbox, number)
 
     async def _append(self, route: Route, payload: bytes, label: Label | None = None) -> int:
         """Append to the route's outbox, waiting for room no longer than the ttl. Returns the number of the record.

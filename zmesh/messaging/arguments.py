@@ -63,6 +63,17 @@ def check_mailbox(limit: object, overflow: object) -> None:
         raise ConfigurationError(f"overflow={overflow!r:.100} is not a zmesh.Overflow")
 
 
+def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:
+    """How many handlers of an agent may run at a time. Raises ``ConfigurationError``."""
+    if concurrency is None:  # an agent that drops messages does not want more of them in hand than in its mailbox
+        return min(usual, limit) if overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST) else usual
+    if type(concurrency) is not int or concurrency < 1:
+        raise ConfigurationError(f"concurrency={concurrency!r:.100} is not a number of handlers of at least 1")
+    if not has_handler:
+        raise ConfigurationError("concurrency limits the calls of a handler: give the agent one, or leave it out")
+    return concurrency
+
+
 def check_hedge(idempotent: object, hedge_after_s: object) -> None:
     """Raises ``UsageError``."""
     if type(idempotent) is not bool:

@@ -15,7 +15,7 @@ from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.delivery_status import DeliveryStatus
 from zmesh.messaging.gate import ABOUT_REQUESTS, MessageGate
 from zmesh.messaging.losses import Undeliverable
-from zmesh.messaging.mailbox import Batch, Creditor, Mailboxes
+from zmesh.messaging.mailbox import FREE, Batch, Creditor, Mailboxes
 from zmesh.messaging.outbox import FullMailboxes, Outbox, of_trace, queued_messages, received_messages, stream_messages
 from zmesh.messaging.requests import REFUSED, Requests
 from zmesh.messaging.runtime import NodeRuntime, unsealed
@@ -119,6 +119,8 @@ class RecordDispatcher:
         origin, end = outbox.origin, first + length
         batch = Batch(messages, length, creditor, answers_to, share, deadline, False, origin, first, end, run.priority)
         batch.is_stream, batch.is_of_link = kind is STREAM, origin.node_id != self._runtime.node_id
+        if mailbox.drops and not batch.is_of_link:
+            batch.creditor = FREE
         return mailbox.deliver(batch)
 
     def deliver_topic_notes(self, node_id: str, notes: list[TopicNote], repairs: list[bytes]) -> None:

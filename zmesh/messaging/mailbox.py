@@ -21,6 +21,7 @@ import msgspec
 
 from zmesh.core.life import LossCause, MailboxPressure, PriorityQueue, SenderPace
 from zmesh.errors import PeerLost
+from zmesh.incidents import IncidentKind
 from zmesh.interfaces import HandledElsewhere
 from zmesh.messaging.failures import AgentFailures
 from zmesh.messaging.handlers import (
@@ -94,6 +95,10 @@ class Mailbox:
         self._in_hand = terms.in_hand
         self._lent: dict[tuple[Origin | None, int], None] = {}  # messages being handled whose credit was returned early
         self._held_bytes = 0  # link credit that the other messages being handled use
+        self.drops = terms.overflow is not BLOCK  # then published and local messages come with the creditor ``FREE``
+        self._free_bytes = 0  # of messages being handled that use no credit, because this mailbox drops
+        self._most_free_bytes = terms.parked_bytes.window_bytes
+        self._progress_at: float | None = None  # set by ``review``, and reset when a handler returns
         self._is_busy = False  # no more handlers may start
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
@@ -137,11 +142,13 @@ class Mailbox:
         if self._handler is None or self.backlog or self._is_busy:
             in_hand = self.backlog.put(batch)
             self._wake_reader()
-            return in_hand
-        count, in_hand = batch.left, self._start(batch)
-        if self.backlog.held and not self.backlog:
-            self.backlog.passed(batch, count)
-        return in_hand
+        else:
+            count, in_hand = batch.left, self._start(batch)
+            if self._is_busy and self.backlog:
+                self.backlog.apply_limit(batch)
+            elif self.backlog.held and not self.backlog:
+                self.backlog.passed(batch, count)
+        return 0 if batch.creditor is FREE else in_hand
 
     def _start(self, batch: Batch) -> int:
         """Start handlers for a batch. Returns how many of its messages still hold credit."""
@@ -183,12 +190,15 @@ class Mailbox:
         elif batch.is_of_link:
             self._held_bytes += batch.share
             self._in_hand.hold(batch.creditor, batch.share)
+        elif batch.creditor is FREE:
+            self._free_bytes += batch.share
         self._is_busy = self._has_enough(batch)
         return 0 if is_lent else 1
 
     def _release(self, batch: Batch, message: ReceivedMessage) -> None:
         """Release what a message has held, because its handler has returned."""
         self._waiting -= 1
+        self._progress_at = None
         key = (message._origin, message._number)
         if key in self._lent:
             del self._lent[key]
@@ -197,12 +207,14 @@ class Mailbox:
             if batch.is_of_link:
                 self._held_bytes -= batch.share
                 self._in_hand.hold(batch.creditor, -batch.share)
+            elif batch.creditor is FREE:
+                self._free_bytes -= batch.share
             self.backlog.return_credit(batch, 1)
         self._is_busy = self._has_enough(batch)
 
     def _has_enough(self, batch: Batch) -> bool:
         """Whether a handler must return before another may start. The next message is taken to be as large as this."""
-        if self._waiting >= self._concurrency:
+        if self._waiting >= self._concurrency or self._free_bytes >= self._most_free_bytes:
             return True
         if not self._waiting or not batch.is_of_link:
             return False
@@ -299,6 +311,21 @@ class Mailbox:
             else:
                 in_hand = self._start(batch)
             self.backlog.return_credit(batch, before - in_hand)
+            self.backlog.stop_counting(batch, before)  # only now: the rest is back, and the mailbox may still be full
+
+    def review(self, now: float) -> float:
+        """Drop what has expired or was given up. Returns how long messages have waited without a handler returning."""
+        for batch in [batch for batch in self.backlog if not batch.is_durable and batch.is_useless(now)]:
+            count = batch.left
+            self.backlog.discard(batch)
+            if batch.deadline is not None and now > batch.deadline:
+                self._failures.expired(batch)
+            else:
+                list(self._failures.admitted(batch, self.clock))  # none is admitted, and each is reported
+            self._remove(batch, count)
+        if self._progress_at is None or not (self._waiting and self.backlog):
+            self._progress_at = now
+        return now - self._progress_at
 
     def _work_stopped(self, batch: Batch, message: ReceivedMessage, turn: int) -> RunningHandler | None:
         """Return the handler that has just ended, if it was cancelled on purpose."""
@@ -363,13 +390,21 @@ class Mailbox:
         """Answer a request that was read. For a stream, returns the coroutine that sends its items."""
         outbox, message._answers_to = message._answers_to, None
         if outbox is not None and message._is_stream and not message.is_cancelled:
-            return self._unanswered.until_ended(message, self._answers.stream(outbox, message, payload))
+            return self._unanswered.until_ended(message, self._stream(outbox, message, payload))
         self._unanswered.end(message)
         if message.is_cancelled:
             self._statistics.unwanted_replies += 1
         elif outbox is not None:
             self._answers.answer(outbox, message, payload)
         return None
+
+    async def _stream(self, outbox: Outbox, message: ReceivedMessage, items: Answer) -> None:
+        try:
+            await self._answers.stream(outbox, message, items)
+        except (Exception, asyncio.CancelledError) as error:
+            if not message._is_cancelled:  # else the requester would wait until its timeout
+                self._answers.failure(outbox, message, *describe_error(error))
+            raise
 
     async def next_message(self) -> AgentMessage | None:
         """The next message for an iterating reader; None once the agent is closed."""
@@ -498,6 +533,13 @@ class Batch(msgspec.Struct, gc=False):
     def is_wanted(self, message: ReceivedMessage) -> bool:
         return self.lost is None and (self.cancelled is None or message._number not in self.cancelled)
 
+    def is_useless(self, now: float) -> bool:
+        """Whether all messages that are left have expired, or are requests that nobody waits for."""
+        if self.lost is not None or (self.deadline is not None and now > self.deadline):
+            return True
+        cancelled = self.cancelled
+        return cancelled is not None and all(number in cancelled for number in range(self.end - self.left, self.end))
+
     def rest(self) -> Batch:
         """A batch with the remaining messages. Like this one it holds credit, or counts as parked."""
         return copy(self)
@@ -542,6 +584,9 @@ class NoCredit:
 
     def release(self, size: int) -> None:
         """Do nothing."""
+
+
+FREE: Final = NoCredit()  # nobody waits for an agent that would rather lose messages
 
 
 class Backlog:
@@ -612,6 +657,13 @@ class Backlog:
         if batch.is_of_link and not batch.parked:
             self._parked_bytes.move(rest)
 
+    def apply_limit(self, batch: Batch) -> None:
+        """Drop messages, or make their sender wait, if the rest of a new batch has filled the mailbox."""
+        if self._overflow is not BLOCK:
+            self._drop(None)
+        elif batch.origin is not None and not batch.is_durable:
+            self._tell_senders(self._pressure.arrived(batch.origin.outbox, 0, 0))
+
     def passed(self, batch: Batch, count: int) -> None:
         """Count messages that went straight to handlers, and tell held senders how much more they may send."""
         if batch.origin is not None and batch.origin.outbox is not None:
@@ -620,10 +672,12 @@ class Backlog:
     # -- out -----------------------------------------------------------------------------------------------------------
 
     def take(self) -> Batch:
-        """Take the next batch. It still holds its credit."""
-        batch = self._queue.take()
-        self.stop_counting(batch, batch.left)
-        return batch
+        """Take the next batch. It still holds its credit, and counts until ``stop_counting``."""
+        return self._queue.take()
+
+    def discard(self, batch: Batch) -> None:
+        """Like ``take``, for any batch that waits."""
+        self._queue.discard(batch.priority, batch)
 
     def first(self) -> Batch:
         """The next batch, which stays in the backlog."""
@@ -675,7 +729,7 @@ class Backlog:
             if batch.origin is not None and batch.origin.outbox is outbox and not batch.is_durable and not batch.parked:
                 self._parked_bytes.move(batch)
 
-    def _drop(self, newest: Batch) -> None:
+    def _drop(self, newest: Batch | None) -> None:
         """Drop messages above the limit, those of the lowest priority first. ``newest`` holds no credit yet."""
         pressure = self._pressure
         while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
@@ -1088,6 +1142,8 @@ class RunningHandler:
 
 UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
 JUDGE_AGAIN_S: Final = 0.25
+REVIEW_S: Final = 0.1  # between two searches for waiting messages that have expired
+STUCK_S: Final = 30.0  # without a handler returning, while messages wait
 
 
 class Mailboxes(dict[int, Mailbox]):
@@ -1101,7 +1157,27 @@ class Mailboxes(dict[int, Mailbox]):
         # after a change of the policy, while the records of some senders are missing
         self._judge_at = self._judge_until = inf
         self._undecided: dict[tuple[str, int], None] | None = None  # by node and agent; None for all
+        self._review_at = 0.0
+        self._stuck: dict[int, None] = {}  # agents
         runtime.call_each_tick(self._judge_again)
+        runtime.call_each_tick(self._review)
+
+    def _review(self, now: float) -> None:
+        if now < self._review_at:
+            return
+        self._review_at = now + REVIEW_S + len(self) * 1e-4  # 10,000 mailboxes take some milliseconds
+        incidents, before, self._stuck = self._runtime.incidents, self._stuck, {}
+        for agent_id, mailbox in list(self.items()):
+            if mailbox.backlog and (waited_s := mailbox.review(now)) >= STUCK_S:
+                self._stuck[agent_id] = None
+                reason = (
+                    f"agent {agent_id} runs as many handlers as it may ({mailbox.running}), and none has returned for "
+                    f"{waited_s:.0f} s while messages wait: give their work a timeout, or raise its concurrency"
+                )
+                incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
+        for agent_id in before:
+            if agent_id not in self._stuck:
+                incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
 
     def open(
         self,

@@ -23,7 +23,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from math import ceil, inf
 from sys import float_info
-from typing import Final
+from typing import Final, TypeVar
 
 from zmesh.core.streams import StreamSink
 from zmesh.errors import (
@@ -50,6 +50,7 @@ LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # above this, a ttl 
 FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
 CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
+T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
 DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
 
@@ -65,22 +66,29 @@ class Requests:
         self._statistics = statistics
         self._outboxes: dict[Outbox, None] = {}  # those with a finite ``earliest_deadline``
         self._followed: dict[tuple[Outbox, int], FollowedRequest] = {}
-        # Requests that still wait for credit, with their outbox, or with the error that has closed it.
+        # Requests and others that wait for a node, with their outbox, or with the error that has closed it.
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, appending: Awaitable[int], timeout_s: float) -> int:
         """Wait until a request has been appended, and return its number. Raises ``RequestTimeout``, ``PeerLost``."""
+        try:
+            return await self.unless_dead(route.outbox, appending, timeout_s)
+        except TimeoutError:
+            self._statistics.requests_timed_out += 1
+            raise no_answer(route.to_agent, timeout_s) from None
+
+    async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
+        """Wait for the node behind ``outbox``. Raises ``PeerLost`` when it is declared dead, and ``TimeoutError``."""
         scope = asyncio.timeout(timeout_s)
-        self._waiting[scope] = route.outbox
+        self._waiting[scope] = outbox
         try:
             async with scope:
-                return await appending
+                return await waiting
         except TimeoutError:
             lost = self._waiting[scope]
             if isinstance(lost, NetworkError):
                 raise lost from None
-            self._statistics.requests_timed_out += 1
-            raise no_answer(route.to_agent, timeout_s) from None
+            raise
         finally:
             del self._waiting[scope]
 
@@ -250,7 +258,7 @@ class FollowedRequest:
             return
         try:
             self.on_progress(progress)
-        except Exception:
+        except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
             logger.exception("on_progress raised; the request continues")
 
     def wake(self, ended: Future[AgentMessage] | None = None) -> None:

@@ -32,6 +32,7 @@ from zmesh.core.plumtree import (
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.interfaces import Seal
 from zmesh.messaging.dispatcher import RecordDispatcher
+from zmesh.messaging.groups.laggards import Claim
 from zmesh.messaging.groups.subscriptions import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.link import Link, LinkTable
 from zmesh.messaging.mailbox import Creditor
@@ -99,8 +100,11 @@ class BroadcastTrees:
 
     def member_away(self, node_id: str) -> None:
         """Leave a node that is dead, or has left, out of the trees."""
+        now = self._runtime.clock()
         self._rings.discard(node_id)
-        self._overlay.changed(self._runtime.clock())
+        if self._overlay.down(now, node_id):
+            self._remove(now, node_id)
+        self._overlay.changed(now)
 
     def forget_member(self, node_id: str) -> None:
         """Forget a node that is gone for good."""
@@ -330,7 +334,7 @@ class BroadcastTrees:
         data: SignedFrame = frame.data
         if data.topic_frame is None:
             return  # this node's own, which its agents get directly
-        creditor = DeliveredFrame(credit)
+        creditor = DeliveredFrame(credit, self._runtime.window_bytes // HELD_SHARE)
         topic_frame = data.topic_frame
         published = PublishedMessages(
             topic_frame.runs, frame.first, topic_frame.timestamp, frame.size, terms_of(topic_frame)
@@ -384,12 +388,18 @@ class SharedCredit:
         return self._holders > 0
 
 
+HELD_SHARE: Final = 8  # of a window: an agent that holds less leaves the neighbours enough credit
+
+
 class DeliveredFrame:
     """Holds the credit of a frame until the mailboxes of all agents here have finished with it."""
 
-    __slots__ = ("_credit", "_held_bytes", "_is_held")
+    __slots__ = ("_credit", "_held_bytes", "_is_held", "_most_bytes")
+    serves_other_nodes = True
 
-    def __init__(self, credit: SharedCredit) -> None:
+    def __init__(self, credit: SharedCredit, most_bytes: int) -> None:
+        """An agent may hold ``most_bytes`` for as long as it likes."""
+        self._most_bytes = most_bytes
         self._credit = credit
         self._held_bytes = 0
         self._is_held = False
@@ -407,6 +417,10 @@ class DeliveredFrame:
         if self._is_held and self._held_bytes <= 0:
             self._is_held = False
             self._credit.release()
+
+    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+        """Whether the agent holds much, and has finished nothing for ``wait_s``."""
+        return claim.holder.held_bytes >= self._most_bytes and now - claim.holder.progress_at >= wait_s
 
 
 # -- broadcasts of this node, until its neighbours have them: for receipts and for backpressure ------------------------

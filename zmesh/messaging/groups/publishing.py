@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
 from typing import Final, Protocol
@@ -57,6 +57,7 @@ from zmesh.messaging.arguments import (
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.laggards import Claim
 from zmesh.messaging.groups.queues import QueuedDelivery, Queues
 from zmesh.messaging.groups.subscriptions import (
     BROADCAST_TOPIC,
@@ -177,14 +178,14 @@ class Groups:
         self._startup_peers = peers
         self._members = LocalMembers(runtime, plane.mailboxes)
         self.trees = BroadcastTrees(runtime, plane.dispatcher, links, self._members, seal, self._broadcasts_progressed)
-        self.publisher = Publisher(runtime, links, plane.mailboxes, self._members, self.trees)
+        self._away: dict[str, None] = {}  # peers that are dead or have left
+        self.publisher = Publisher(runtime, links, plane.mailboxes, self._members, self.trees, self._away)
         self.subscriptions = Subscriptions(runtime, links, plane.mailboxes, self._members, self.trees.position_of)
         self._published = self.publisher.published
         self._retentions: dict[str, Retention | None] = {}  # by group or pattern, in the order of their declaration
         self._peers: dict[
             str, tuple[NodeRecord, PeerAddress | None]
         ] = {}  # by name, with the address of the publish socket
-        self._away: dict[str, None] = {}  # peers that are dead or have left
         self._is_wide = False
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
@@ -285,8 +286,9 @@ class Groups:
         self._runtime.access.check(act, target, from_agent)
 
     def policy_changed(self) -> None:
-        """End the subscriptions that the new policy forbids."""
+        """End the subscriptions that the new policy forbids, and renew those that it allows again."""
         self.publisher.policy_changed()
+        self.subscriptions.policy_changed()
 
     async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
         """Broadcast a message that the caller has made, with its own id, timestamp and type. Raises ``UsageError``."""
@@ -455,6 +457,7 @@ class Groups:
         recalls = self.subscriptions.recalls
         recalls.drop(recalls.of(agent_id), is_closed=True)
         self._members.on_missed(agent_id, None)
+        self._members.laggards.forget(agent_id)
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
         """See ``Agent.on_missed``."""
@@ -512,7 +515,7 @@ class Groups:
         """Stop waiting for a peer that is dead or has left, until it returns."""
         self._away[node_id] = None
         self.trees.member_away(node_id)
-        self.publisher.stop_expecting(node_id)
+        self.publisher.peer_away(node_id)
         self.subscriptions.peer_away(node_id)
 
     def forget_peer(self, node_id: str) -> None:
@@ -567,6 +570,7 @@ class PublishedTopic(SendQueue):
     """
 
     __slots__ = (
+        "_away",
         "_behind",
         "_flush_scheduled",
         "_held_here_bytes",
@@ -598,12 +602,13 @@ class PublishedTopic(SendQueue):
         members: LocalMembers,
         patterns: PatternSubscribers,
         behind: dict[PublishedTopic, None],
+        away: Container[str],
         past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
     ) -> None:
-        """``behind`` collects the topics of which some subscriber may lack messages."""
+        """``behind`` collects the topics of which some subscriber may lack messages. ``away`` has dead nodes."""
         super().__init__(runtime.window_bytes)
         self.topic = topic
-        self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s)
+        self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s, away)
         self.receipt_prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{topic[:-1].decode()}:"
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         self.retained: RetainedRecords | None = None  # for agents that join late
@@ -614,6 +619,7 @@ class PublishedTopic(SendQueue):
         self._members = members
         self._patterns = patterns
         self._behind = behind
+        self._away = away
         self._runs: list[TopicRun] = []  # of the next frame
         self._terms: BroadcastTerms | None = None  # of its only message
         self._next = past.next_record  # the number of the next message
@@ -747,8 +753,9 @@ class PublishedTopic(SendQueue):
                 logger.warning(
                     "node %s lags behind in %r: publishing continues without waiting", effect.node_id, self.topic
                 )
-                reason = "it is too slow for what is published here; publishing continues without waiting"
-                self._runtime.incidents.report(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
+                if effect.node_id not in self._away:
+                    reason = "it is too slow for what is published here; publishing continues without waiting"
+                    self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
                 self.update_room()
             elif isinstance(effect, TellSubscriber):
                 kind = TopicNoteKind[effect.note.name]
@@ -801,6 +808,14 @@ class PublishedTopic(SendQueue):
         """Take back ``size`` bytes that agents of this node have finished with."""
         self._held_here_bytes -= size
         self.update_room()
+
+    @property
+    def serves_other_nodes(self) -> bool:
+        return self.machine.has_subscribers
+
+    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+        """Whether agents here hold all credit, and this one has finished nothing for ``wait_s``."""
+        return self._held_here_bytes >= self._runtime.window_bytes and now - claim.holder.progress_at >= wait_s
 
     def update_room(self) -> None:
         """Wake waiting senders and receipts, because subscribers or agents have made progress."""
@@ -867,10 +882,15 @@ class BroadcastTopic(PublishedTopic):
         members: LocalMembers,
         patterns: PatternSubscribers,
         behind: dict[PublishedTopic, None],
+        away: Container[str],
         trees: BroadcastTrees,
     ) -> None:
-        super().__init__(BROADCAST_TOPIC, runtime, links, mailboxes, outlet, members, patterns, behind)
+        super().__init__(BROADCAST_TOPIC, runtime, links, mailboxes, outlet, members, patterns, behind, away)
         self._trees = trees
+
+    @property
+    def serves_other_nodes(self) -> bool:
+        return self.machine.has_subscribers or self._trees.is_on
 
     def _push(self, count: int, data: bytes) -> None:
         self._trees.publish(count, data)
@@ -897,6 +917,7 @@ MAX_TOPICS_FOR_PEERS: Final = 10_000  # peers choose how many they subscribe to
 SPARE_TOPICS: Final = 5000  # new topics between two searches for unused ones
 MAX_PAST_TOPICS: Final = 20_000  # as many as a subscriber may still know of (MAX_TOPICS_PER_PEER)
 MAX_PATTERNS_PER_NODE: Final = 1_000  # each is matched with every new name, and a peer chooses how many there are
+LAG_REVIEW_S: Final = 1.0
 NOTHING_PUBLISHED: Final = 1  # the next number of a pattern's own topic, for ever
 FROM_SUBSCRIBERS: Final = (
     TopicNoteKind.POSITION,
@@ -917,7 +938,10 @@ class Publisher:
         mailboxes: Mailboxes,
         members: LocalMembers,
         trees: BroadcastTrees,
+        away: Container[str],
     ) -> None:
+        """``away`` has the peers that are dead or have left."""
+        self._away = away
         self.awaited: dict[str, None] = {}  # nodes that have joined and not yet subscribed to broadcasts
         self._runtime = runtime
         self._links = links
@@ -935,7 +959,9 @@ class Publisher:
         self._patterns = PatternSubscribers()
         self._behind: dict[PublishedTopic, None] = {}  # topics of which some subscriber may lack messages
         self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
+        self._forbidden: dict[str, dict[str, None]] = {}  # by node: groups and patterns that a policy has taken from it
         self._arrived = asyncio.Event()
+        self._review_at = 0.0
 
     def start(self) -> None:
         self._outlet.start()
@@ -952,9 +978,9 @@ class Publisher:
         if topic is None:
             parts = self._runtime, self._links, self._mailboxes, self._outlet, self._members, self._patterns
             if group is None:
-                topic = BroadcastTopic(*parts, self._behind, self._trees)
+                topic = BroadcastTopic(*parts, self._behind, self._away, self._trees)
             else:
-                topic = PublishedTopic(name, *parts, self._behind, self._past.pop(name, self._other_past))
+                topic = PublishedTopic(name, *parts, self._behind, self._away, self._past.pop(name, self._other_past))
             self._topics[name] = topic
         return topic
 
@@ -1003,6 +1029,13 @@ class Publisher:
         self.awaited.pop(node_id, None)
         self._arrived.set()
 
+    def peer_away(self, node_id: str) -> None:
+        """Stop waiting for a node that was added to ``away``."""
+        self.stop_expecting(node_id)
+        for topic in self._behind:
+            topic.machine.release()
+            topic.update_room()
+
     async def wait_for_subscribers(self, timeout_s: float) -> None:
         """Wait until all nodes have subscribed. After ``timeout_s``, stop waiting for the others."""
         try:
@@ -1049,19 +1082,26 @@ class Publisher:
         return group is None or bool(self._runtime.access.may(node_id, Act.SUBSCRIBE, group))
 
     def policy_changed(self) -> None:
-        """End the subscriptions that are no longer allowed."""
-        refused: dict[str, None] = {}
+        """End the subscriptions that are no longer allowed, and have those renewed that are allowed again."""
+        changed: dict[str, None] = {}
+        for node_id, groups in self._forbidden.items():
+            for group in [group for group in groups if self._may_subscribe(node_id, group)]:
+                del groups[group]
+                changed[node_id] = None
+        ended: list[tuple[str, str]] = []
         for topic in self._topics.values():
             for node_id in list(topic.machine.subscribers):
                 if not self._may_subscribe(node_id, topic.origin.group):
                     topic.machine.remove(node_id)
                     topic.update_room()
-                    refused[node_id] = None
+                    ended.append((node_id, topic.origin.group or ""))
         for node_id, pattern in self._patterns.all():
             if not self._may_subscribe(node_id, pattern):
                 self._patterns.discard(node_id, pattern)
-                refused[node_id] = None
-        for node_id in refused:
+                ended.append((node_id, pattern))
+        for node_id, group in ended:
+            changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
+        for node_id in changed:
             self._outlet.cut(node_id)  # it reconnects, and subscribes to everything again
 
     def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
@@ -1088,6 +1128,7 @@ class Publisher:
         self.stop_expecting(node_id)
         self._declined.pop(node_id, None)
         self._patterns.forget(node_id)
+        self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
         if link is not None:  # drop the notes about the positions of the earlier incarnation
             link.notes = [note for note in link.notes if note.kind in FROM_SUBSCRIBERS]
@@ -1170,6 +1211,17 @@ class Publisher:
             topic.tell_subscribers(topic.machine.handle_timeout(now))
             if topic.machine.next_deadline() is None:
                 del self._behind[topic]
+        if now >= self._review_at:
+            self._review_at = now + LAG_REVIEW_S
+            self._review_lagging()
+
+    def _review_lagging(self) -> None:
+        """End the problem of each subscriber that has caught up, or is gone."""
+        incidents, kind = self._runtime.incidents, IncidentKind.LAGGING_SUBSCRIBER
+        for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:
+            subscribers = (topic.machine.subscribers.get(node_id) for topic in self._behind)
+            if node_id in self._away or not any(one is not None and one.lagging for one in subscribers):
+                incidents.end(kind, source=node_id)
 
 
 class PatternSubscribers:

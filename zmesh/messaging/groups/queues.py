@@ -17,12 +17,14 @@ from zmesh.core.routing import AskAgent, AttemptOutcome, RequestPlan
 from zmesh.errors import InternalError, MessageFailed, NetworkError, PeerLost, UnknownAgent
 from zmesh.messaging.delivery_status import DeliveryProgress
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.routing import Destination, Router
+from zmesh.messaging.requests import Requests
+from zmesh.messaging.routing import Destination, Router, has_room
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessagePriority, MessageType
 from zmesh.process.loop import outcome
 from zmesh.registry.registry import Registry
 from zmesh.wire.data import Kind
+from zmesh.wire.limits import ATTACHMENT_BYTES, INLINE_BYTES
 
 logger = logging.getLogger("zmesh.messages")
 
@@ -39,11 +41,13 @@ class Queues:
         runtime: NodeRuntime,
         registry: Registry,
         router: Router,
+        requests: Requests,
         append: Callable[[Route, bytes], Awaitable[int]],
     ) -> None:
         self._runtime = runtime
         self._registry = registry
         self._router = router
+        self._requests = requests
         self._append = append
         self._open: dict[QueuedMessage, None] = {}
         self._room = asyncio.Semaphore(MAX_UNHANDLED)
@@ -58,7 +62,7 @@ class Queues:
         for queue in self._registry.queues_of(group):
             encoded = key.encode()
             envelope = group.encode() + b"\0" + bytes([len(encoded)]) + encoded + payload
-            message = QueuedMessage(self._runtime.loop, queue, from_agent, envelope, trace)
+            message = QueuedMessage(self._runtime.loop, self._requests, queue, from_agent, envelope, trace)
             await self._room.acquire()
             self._open[message] = None
             try:
@@ -66,11 +70,16 @@ class Queues:
             except BaseException:
                 self._close(message)
                 raise
-            if not is_sent:  # its only member is the publisher
+            if is_sent:
+                queued.append(message)
+                self._runtime.tasks.spawn(self.follow(message))
+            elif message.tried:
+                error = PeerLost(f"node {message.tried[-1].node_id} is lost, and no more can be kept for it")
+                queued.append(message)
+                self._lose(message, error)
+                self._close(message, error)
+            else:  # its only member is the publisher
                 self._close(message)
-                continue
-            queued.append(message)
-            self._runtime.tasks.spawn(self.follow(message))
         return queued
 
     async def _send(self, message: QueuedMessage) -> bool:
@@ -82,6 +91,9 @@ class Queues:
                 return False
             outbox = self._router.outbox_to(destination)
             message.tried.append(destination)
+            has_to_wait = not has_room(outbox, destination.agent_id)
+            if self._registry._is_gone(destination.node_id) and (has_to_wait or self._is_crowded(message)):
+                continue
             route = Route(
                 outbox,
                 Kind.QUEUED,
@@ -93,16 +105,23 @@ class Queues:
                 message.trace,
             )
             destination.outstanding += 1
-            message.destination, message.outbox = destination, outbox
+            appending = self._append(route, message.envelope)
+            if has_to_wait or len(message.envelope) > INLINE_BYTES:
+                appending = self._requests.unless_dead(outbox, appending)
             try:
-                message.number = await self._append(route, message.envelope)
+                number = await appending
             except PeerLost:
                 destination.outstanding -= 1
                 continue
             except BaseException:
                 destination.outstanding -= 1
                 raise
+            message.destination, message.outbox, message.number = destination, outbox, number
             return True
+
+    def _is_crowded(self, message: QueuedMessage) -> bool:
+        """Whether keeping this message for a dead member could make a publisher wait."""
+        return len(self._open) > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
     async def follow(self, message: QueuedMessage) -> None:
         """Wait until a member has handled the message. If that member is lost, send it to another one."""
@@ -145,6 +164,7 @@ class Queues:
             return AttemptOutcome.LOST, PeerLost(f"node {destination.node_id} is silent and presumed dead")
         finally:
             destination.outstanding -= 1
+            message.destination = None
         return AttemptOutcome.ANSWERED, None
 
     def node_died(self, node_id: str) -> None:
@@ -178,6 +198,7 @@ class QueuedMessage:
     """A message on its way to a member of one queue."""
 
     __slots__ = (
+        "_requests",
         "destination",
         "ended",
         "envelope",
@@ -195,17 +216,19 @@ class QueuedMessage:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
+        requests: Requests,
         queue: tuple[str, str],
         from_agent: int,
         envelope: bytes,
         trace: dict[str, str] | None,
     ) -> None:
+        self._requests = requests
         self.queue = queue
         self.from_agent = from_agent
         self.envelope = envelope
         self.trace = trace
         self.tried: list[Destination] = []
-        self.destination: Destination | None = None
+        self.destination: Destination | None = None  # None while it looks for a member
         self.outbox: Outbox | None = None
         self.number = 0
         self.moved: asyncio.Future[None] = loop.create_future()  # done when another member gets it, or it has ended
@@ -219,11 +242,12 @@ class QueuedMessage:
         while not self.ended.done():
             outbox, number, moved = self.outbox, self.number, self.moved
             try:
-                if outbox is not None:
-                    await outbox.acknowledged(number)
+                if outbox is not None and self.destination is not None:
+                    await self._requests.unless_dead(outbox, outbox.acknowledged(number))
                     return
             except (PeerLost, MessageFailed):
-                await outcome(moved)
+                pass
+            await outcome(moved)
         await outcome(self.ended)
 
 

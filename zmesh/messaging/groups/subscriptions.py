@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -33,8 +34,9 @@ from zmesh.core.life import LossCause
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import PeerAddress, Subscription
+from zmesh.messaging.groups.laggards import Claim, GroupSource, Laggards
 from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import Batch, Creditor, Mailbox, Mailboxes
+from zmesh.messaging.mailbox import FREE, Batch, Creditor, Mailbox, Mailboxes
 from zmesh.messaging.outbox import (
     Origin,
     from_origin,
@@ -44,6 +46,7 @@ from zmesh.messaging.outbox import (
 )
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.model import MissedMessages
+from zmesh.security.policy.rules import Act
 from zmesh.security.sealing import purpose_of_publication, sealed_purpose
 from zmesh.wire.data import (
     RETAINED,
@@ -196,6 +199,16 @@ class Subscriptions:
         if peer is not None:
             peer.ask_again()
 
+    def policy_changed(self) -> None:
+        """Ask again for the groups that a policy had forbidden: their publishers have ended the subscriptions."""
+        may, own = self._runtime.access.may, self._runtime.node_id
+        for peer in self.peers.values():
+            for feed in peer.feeds.values():
+                if feed.origin.group is not None and not may(own, Act.SUBSCRIBE, feed.origin.group):
+                    feed.was_forbidden = True
+            if any(feed.was_forbidden for feed in peer.feeds.values()):
+                peer.ask_again()
+
     # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
 
     def stop_broadcasts(self) -> list[tuple[str, int, int]]:
@@ -322,6 +335,7 @@ class Subscriptions:
         elif note.kind is TopicNoteKind.SUBSCRIBED:
             self._apply(feed, feed.subscriber.receive_subscribed(now, note.position))
             peer.confirmed(feed)
+            feed.was_forbidden &= note.position > (feed.subscriber.expected or 0)  # until its gap is dealt with
             self.recalls.begin(feed)
             if not self._hears_broadcasts and all(feed.is_confirmed for feed in peer.feeds.values()):
                 self.decline_broadcasts(node_id, note.incarnation)
@@ -366,17 +380,25 @@ class Subscriptions:
             if isinstance(effect, Deliver):
                 expected = effect.frame.first + sum(len(run.payloads) for run in effect.frame.runs)
                 held_bytes = self._members.deliver(feed.topic, feed.origin, effect.frame, feed)  # may release others
-                feed.subscriber.held_bytes += held_bytes
+                feed.hold(held_bytes)
             elif isinstance(effect, Lost):
                 prefix, node_id = feed.origin.id_prefix, feed.node_id
                 self._runtime.losses.note(LossCause.TOPIC_GAP, prefix, expected, effect.count, from_node=node_id)
                 self._members.report_missed(feed.topic, feed.origin, expected, effect.count)
+                if feed.was_forbidden:
+                    self._recall_missed(feed, range(expected, expected + effect.count))
                 expected += effect.count
                 logger.warning(
                     "lost %d messages of node %s on %r: this node lagged behind", effect.count, feed.node_id, feed.topic
                 )
             else:
                 self._tell(feed, TopicNoteKind.REPAIR if effect.repair else TopicNoteKind.POSITION, effect.position)
+
+    def _recall_missed(self, feed: TopicFeed, missed: range) -> None:
+        """Give agents that want retained messages those that were published while the group was forbidden."""
+        feed.was_forbidden = False
+        for agent_id, last in self._members.retained_wanted(feed.topic).items():
+            self.recalls.start(feed, agent_id, last, is_new=False, missed=missed)
 
     def _tell(self, feed: TopicFeed, kind: TopicNoteKind, position: int) -> None:
         note = TopicNote(kind, feed.topic, feed.incarnation, position)
@@ -406,6 +428,7 @@ class Subscriptions:
     def tick(self, now: float) -> None:
         """Find the publish sockets of peers, and repeat unanswered requests."""
         self.recalls.tick(now)
+        self._members.laggards.tick(now)
         for peer in self.peers.values():
             peer.tick(now)
 
@@ -567,6 +590,7 @@ class TopicFeed:
 
     __slots__ = (
         "_clock",
+        "_full_since",
         "_report_later",
         "answered",
         "incarnation",
@@ -576,7 +600,10 @@ class TopicFeed:
         "recalls",
         "subscriber",
         "topic",
+        "was_forbidden",
     )
+
+    serves_other_nodes = False
 
     def __init__(
         self,
@@ -595,8 +622,10 @@ class TopicFeed:
         self.recalls: dict[int, Recall] = {}  # by agent: those that get retained messages first
         self.is_confirmed = False  # the publisher has answered the subscription
         self.answered = asyncio.Event()  # the publisher has answered, or is gone, so that waiting for it is over
+        self.was_forbidden = False  # by a policy, and what was published meanwhile is still missing
         self._report_later = report_later
         self._clock = clock
+        self._full_since = inf
 
     @property
     def is_idle(self) -> bool:
@@ -605,7 +634,25 @@ class TopicFeed:
     def release(self, size: int) -> None:
         """Take back ``size`` bytes that handlers or queues have finished with."""
         self.subscriber.released(self._clock(), size)
+        if not self.subscriber.is_full:
+            self._full_since = inf
         self._report_later(self)
+
+    def prepare(self, agents: int) -> dict[int, Recall]:
+        """Note how many agents get the next frame. Returns the recalls that hold it back for some of them."""
+        self.subscriber.handlers = agents or 1
+        return self.recalls
+
+    def hold(self, size: int) -> None:
+        """Count ``size`` bytes that handlers or queues have not finished with."""
+        self.subscriber.held_bytes += size
+        if size and self._full_since == inf and self.subscriber.is_full:
+            self._full_since = self._clock()
+
+    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+        """Whether the publisher has been made to wait, and this claim is old, and at least half as large as most."""
+        is_large = 2 * claim.size * self.subscriber.handlers >= self.subscriber.held_bytes
+        return is_large and now - self._full_since >= wait_s and now - claim.since >= wait_s / 2
 
 
 # -- agents that join late get retained messages first -----------------------------------------------------------------
@@ -620,13 +667,16 @@ class Recalls:
         self._mailboxes = mailboxes
         self._open: dict[Recall, None] = {}
 
-    def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool) -> None:
-        """Request the last retained messages of the feed's publisher for an agent. Does nothing if ``last`` is 0."""
+    def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
+        """Request the last retained messages of the feed's publisher for an agent. Does nothing if ``last`` is 0.
+
+        With ``missed``, the agent gets only those with these numbers.
+        """
         before = feed.recalls.get(agent_id)
         if not last or feed.topic[0] != GROUP or (before is not None and not before.done.is_set()):
             return
         recall = feed.recalls[agent_id] = Recall(
-            self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new
+            self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new, missed=missed
         )
         self._open[recall] = None
         recall.begin()
@@ -696,8 +746,12 @@ class Recall:
         last: int,
         *,
         is_new: bool,
+        missed: range | None = None,
     ) -> None:
         self.machine = RecallMachine(last)
+        self._least_number = 0 if missed is None else missed.start
+        if missed is not None:
+            self.machine.begin(runtime.clock(), missed.stop)
         self.feed = feed
         self.node_id = feed.node_id
         self.agent_id = agent_id
@@ -729,7 +783,7 @@ class Recall:
         records = [
             Record(r.number, r.timestamp, r.from_agent, r.key, r.payload)
             for r in page.records
-            if may_publish(node_id, group, r.from_agent)
+            if r.number >= self._least_number and may_publish(node_id, group, r.from_agent)
         ]
         records = opened_records(self._runtime, self.feed.origin, records)
         wanted = self.machine.receive(self._runtime.clock(), page.last, RecordPage(page.first, page.until, records))
@@ -760,7 +814,7 @@ class Recall:
         deferred, self._deferred = self._deferred, {}
         for first, batch in deferred.items():
             count = batch.left
-            self.feed.release((count - self._deliver(batch, first)) * batch.share)
+            batch.creditor.release((count - self._deliver(batch, first)) * batch.share)
         self._end_at(self.feed.subscriber.expected or 0)
 
     @property
@@ -786,7 +840,7 @@ class Recall:
         for batch in self._deferred.values():
             if is_closed:
                 self._runtime.losses.note_received(LossCause.AGENT_CLOSED, list(batch.messages), self.agent_id)
-            self.feed.release(batch.left * batch.share)
+            batch.creditor.release(batch.left * batch.share)
 
 
 def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[Record]) -> list[Record]:
@@ -852,6 +906,7 @@ class LocalMembers:
         self._patterns: PatternIndex[int] = PatternIndex()
         self._found: dict[bytes, tuple[int, ...]] = {}  # the agents that receive a topic; used where there are patterns
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
+        self.laggards = Laggards(runtime, self.count, self._tell_missed)
 
     @property
     def topics(self) -> Sequence[bytes]:
@@ -916,11 +971,11 @@ class LocalMembers:
         return wanted
 
     def deliver(
-        self, topic: bytes, origin: Origin, frame: PublishedMessages, creditor: Creditor, *, is_own: bool = False
+        self, topic: bytes, origin: Origin, frame: PublishedMessages, source: GroupSource, *, is_own: bool = False
     ) -> int:
         """Hand a frame to every agent that receives its topic. Returns the bytes that they still hold, in total.
 
-        ``creditor`` gets those bytes back when the messages have been handled. ``is_own`` says that this node has
+        ``source`` gets those bytes back when the messages have been handled. ``is_own`` says that this node has
         published the frame: an agent does not receive its own messages.
         """
         opened = self._open(origin, frame)
@@ -928,12 +983,9 @@ class LocalMembers:
             return 0  # a message to a group that has terms is durable: it comes from its sender's journal
         frame = opened
         mailboxes, first = self._mailboxes, frame.first
-        members = list(mailboxes) if topic == BROADCAST_TOPIC else self._members_of(topic)
+        members, laggards = self._receivers_of(topic), self.laggards
         share = frame.size // sum(len(run.payloads) for run in frame.runs)
-        recalls = {}
-        if isinstance(creditor, TopicFeed):
-            recalls = creditor.recalls
-            creditor.subscriber.handlers = len(members) or 1
+        recalls = source.prepare(len(members)) if isinstance(source, TopicFeed) else {}
         held = 0
         for run in frame.runs:
             if not is_own and not self._runtime.access.may_publish(origin.node_id, origin.group, run.from_agent):
@@ -944,15 +996,20 @@ class LocalMembers:
                 self._runtime.tracing.follow()
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
-                if mailbox is not None and not (is_own and agent_id == run.from_agent):
-                    messages = published_messages(run, first, frame.timestamp, origin)
-                    batch = Batch(messages, len(run.payloads), creditor, None, share, None)
-                    if frame.terms is not None:
-                        self._apply_terms(batch, frame.terms)
-                    if recalls and agent_id in recalls:
-                        held += share * recalls[agent_id].take_live(batch, first)
-                    else:
-                        held += share * mailbox.deliver(batch)
+                if mailbox is None or (is_own and agent_id == run.from_agent):
+                    continue
+                claim = laggards.claim(agent_id, source, topic)
+                if claim is None:
+                    laggards.skip(agent_id, origin, first, len(run.payloads))
+                    continue
+                messages = published_messages(run, first, frame.timestamp, origin)
+                is_recalling = recalls and agent_id in recalls
+                creditor = FREE if mailbox.drops and not is_recalling else claim
+                batch = Batch(messages, len(run.payloads), creditor, None, share, None)
+                if frame.terms is not None:
+                    self._apply_terms(batch, frame.terms)
+                if count := recalls[agent_id].take_live(batch, first) if is_recalling else mailbox.deliver(batch):
+                    held += laggards.hold(claim, share * count)
             first += len(run.payloads)
         return held
 
@@ -1003,14 +1060,23 @@ class LocalMembers:
 
     def report_missed(self, topic: bytes, origin: Origin, first: int, count: int) -> None:
         """Call the ``on_missed`` callbacks of the agents that receive the topic, for messages that will not arrive."""
-        missed = MissedMessages(origin.node_id, origin.group, count, f"{origin.id_prefix}{first:x}")
-        for agent_id in list(self._mailboxes) if topic == BROADCAST_TOPIC else self._members_of(topic):
-            callback = self._on_missed.get(agent_id)
-            try:
-                if callback is not None:
-                    callback(missed)
-            except Exception:
-                logger.exception("the on_missed callback of agent %d raised", agent_id)
+        for agent_id in self._receivers_of(topic):
+            self._tell_missed(agent_id, origin, first, count)
+
+    def _tell_missed(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
+        callback = self._on_missed.get(agent_id)
+        try:
+            if callback is not None:
+                callback(MissedMessages(origin.node_id, origin.group, count, f"{origin.id_prefix}{first:x}"))
+        except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
+            logger.exception("the on_missed callback of agent %d raised", agent_id)
+
+    def count(self, topic: bytes) -> int:
+        """How many agents here receive a topic."""
+        return len(self._mailboxes if topic == BROADCAST_TOPIC else self._members_of(topic))
+
+    def _receivers_of(self, topic: bytes) -> Sequence[int]:
+        return list(self._mailboxes) if topic == BROADCAST_TOPIC else self._members_of(topic)
 
     def _members_of(self, topic: bytes) -> Sequence[int]:
         """The agents that receive a topic, each once."""
