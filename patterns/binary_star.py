@@ -32,6 +32,7 @@ from zmesh.patterns.machine import (
     Options,
     PatternMachine,
     Pulse,
+    ReopenSocket,
     Reply,
     ReportError,
     SendMessage,
@@ -259,6 +260,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._max_open = waiting
         self._open = 0  # requests that have been delivered and not answered
         self._started_at = self.peer_heard_at = self._status_sent_at = 0.0
+        self._was_suspended, self._reconnected_at = False, 0.0
         self._number = 0
         self._peer_number = 0
         self._has_reported_conflict = False
@@ -283,7 +285,16 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def handle_timeout(self, now: float) -> list[Effect[BinaryStarRequest]]:
         effects = self.check_suspended(now)
-        return effects or (self._send_status(now) if now >= self.next_deadline() else [])
+        if effects or now < self.next_deadline():
+            return effects
+        return [*self._send_status(now), *self._reconnect_if_due(now)]
+
+    def _reconnect_if_due(self, now: float) -> list[Effect[BinaryStarRequest]]:
+        """The peer may have given up its connection meanwhile. A socket that only listens would not notice."""
+        if not self._was_suspended and now < max(self.peer_heard_at, self._reconnected_at) + self._pulse.silence_s:
+            return []
+        self._was_suspended, self._reconnected_at = False, now
+        return [ReopenSocket(PEER_STATUS)]
 
     def next_deadline(self) -> float:
         return self._status_sent_at + self._pulse.heartbeat_s
@@ -385,7 +396,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """A server that sent nothing for ``silence_s`` may have been replaced: it asks before it is active again."""
         if now < self._status_sent_at + self._pulse.silence_s:
             return []
-        self.peer_heard_at = now
+        self.peer_heard_at, self._was_suspended = now, True
         if self.state is BinaryStarState.ACTIVE:
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
         self._number = self._next_number(now)  # so that a status that waits in the socket does not count as an answer

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from zmesh.config import NetworkConfig
+from zmesh.process.peer import PeerProcess
 
 DOOR: Final = "door"  # the socket's name in the directory of a node
 SILENCE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler
@@ -51,20 +51,13 @@ def silent_node(config: NetworkConfig) -> str:
 
 def is_of_this_user(connection: Any) -> bool:
     """Whether the process at the other end has the same user, according to the kernel."""
-    return _peer_of(connection)[1] == os.geteuid()
+    return PeerProcess.of(connection).uid == os.geteuid()
 
 
 def is_stopped(connection: Any) -> bool:
     """Whether a signal has stopped the process at the other end, as Ctrl-Z does."""
     try:
-        status = Path(f"/proc/{_peer_of(connection)[0]}/status").read_bytes()
+        status = Path(f"/proc/{PeerProcess.of(connection).pid}/status").read_bytes()
     except OSError:  # it runs in another container
         return False
     return b"\nState:\tT" in status
-
-
-def _peer_of(connection: Any) -> tuple[int, int]:
-    """The ids of the process at the other end, and of its user."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII"))
-    process, user, _ = struct.unpack("iII", credentials)  # ids of users have no sign
-    return process, user

@@ -33,7 +33,7 @@ from zmesh.patterns.binary_star import (
     encode_status,
 )
 from zmesh.patterns.lazy_pirate import LazyPirateMachine
-from zmesh.patterns.machine import DeliverItem, Effect, ReportError, SendMessage
+from zmesh.patterns.machine import DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 
 REQUEST = [b"C", b"\0\0\0\1", b"", b"x"]
@@ -423,3 +423,11 @@ def test_the_simulation_notices_when_a_rule_is_missing(
         return False
 
     assert any(fails(seed) for seed in range(SEEDS))
+
+
+def test_a_server_connects_anew_to_a_silent_peer_and_after_a_suspension() -> None:
+    """The peer's system may have ended the connection, and then nothing arrives on it any more."""
+    server = BinaryStarMachine(is_primary=True, started_at_ms=1)
+    server.start(0.0)
+    times = [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 60.0, 61.0, 62.0]
+    assert [now for now in times if ReopenSocket(PEER_STATUS) in server.handle_timeout(now)] == [3.0, 6.0, 61.0]

@@ -9,6 +9,7 @@ import pytest
 
 from tests.integration.meshes import until
 from tests.registry.test_registry_watch import new_registry
+from tests.testing.meshes import simulated
 from zmesh.errors import NotJoined, RequestTimeout, UnknownAgent, UsageError
 from zmesh.model import Capability
 from zmesh.registry.registry import MEETING_S, PATIENCE_S, Registry, StartupPeers
@@ -111,6 +112,25 @@ def test_news_of_a_node_that_never_comes_are_not_waited_for_for_ever() -> None:
             async with asyncio.timeout(0.01):
                 await peers.wait_for_news()
         now = PATIENCE_S
-        await peers.wait_for_news()
+        assert await peers.wait_for_news() is False
 
     asyncio.run(asyncio.wait_for(wait(), 60.0))
+
+
+@simulated
+async def test_a_program_is_told_whether_the_expected_nodes_have_answered(mesh) -> None:
+    async with mesh.network("a") as a:
+        addresses = a.info().addresses
+        async with mesh.network("b", bootstrap=addresses) as b:
+            assert await b.wait_for_news() is True
+    async with mesh.network("c", bootstrap=addresses) as c:
+        assert await c.wait_for_news() is False
+
+
+@simulated
+async def test_a_client_that_knows_no_address_waits_until_it_has_found_its_mesh(mesh) -> None:
+    async with mesh.network("server", mdns=True) as server:
+        await server.register_agent(capabilities=["echo"], handler=lambda message: message.payload)
+        async with mesh.network("client", mdns=True, client=True) as client:
+            agent = await client.register_agent()
+            assert (await agent.request(Capability("echo"), b"first")).payload == b"first"

@@ -37,12 +37,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from msgspec import Struct
-
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import SubscriberReceiver
 from zmesh.process.forks import direct_descriptors
+from zmesh.process.peer import PeerProcess
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections
 from zmesh.transport.shared_memory import NO_SLOT, SharedMemoryReader, SharedMemoryWriter
@@ -81,23 +80,6 @@ MAX_WAITING: Final = 1024  # packets for a subscriber that does not read: it mis
 def abstract_name(curve_public: bytes) -> bytes:
     """The socket name of the node with this key (Z85). The key is hashed, because any process can list such names."""
     return b"\0zmesh/" + hashlib.blake2b(curve_public, digest_size=16, person=b"zmesh socket").hexdigest().encode()
-
-
-class _Credentials(Struct, frozen=True):
-    """The other process, as the kernel recorded it when it connected or began to listen."""
-
-    pid: int
-    uid: int
-
-    @classmethod
-    def of(cls, connection: socket.socket) -> _Credentials:
-        pid, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        return cls(pid, uid)
-
-    @property
-    def are_ours(self) -> bool:
-        """Whether it has the same user, and a process id that is visible here (0 means another container)."""
-        return self.uid == os.geteuid() and self.pid > 0
 
 
 def _binding(dialler_pid: int, listener_pid: int) -> bytes:
@@ -397,8 +379,8 @@ class UnixListener:
             self._again = self._loop.call_later(ACCEPT_AGAIN_S, self._listen_on)
             return
         accepted.setblocking(False)
-        credentials = _Credentials.of(accepted)
-        if not credentials.are_ours:
+        credentials = PeerProcess.of(accepted)
+        if not credentials.is_ours:
             accepted.close()
             if credentials.uid != os.geteuid():
                 source = f"user {credentials.uid}"
@@ -606,8 +588,8 @@ class UnixConnection:
         try:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
             connection.connect(abstract_name(server_key))
-            listener = _Credentials.of(connection)
-            if not listener.are_ours:
+            listener = PeerProcess.of(connection)
+            if not listener.is_ours:
                 raise PermissionError(errno.EACCES, "another user or container listens in the node's place")
             self._proof = DiallerProof(MAGIC, keys, server_key)
             self._binding = _binding(os.getpid(), listener.pid)
