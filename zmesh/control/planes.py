@@ -363,6 +363,7 @@ class CertificateRenewal:
         if better is not identity:
             self._claim.identity = better
             self._warned, self._failure = 0, ""
+            self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=identity.node_id)
             logger.info(
                 "the certificate of %s is renewed, for %s", better.node_id, show_span(better.period_ms[1] - now)
             )
@@ -408,7 +409,9 @@ class CertificateRenewal:
     def _report_failure(self, reason: str, *, has_expired: bool) -> None:
         if reason != self._failure and not has_expired:  # the last warning says that it has expired
             self._failure = reason
-            self._tell(IncidentKind.RENEWAL_FAILED, f"the certificate of this node could not be renewed: {reason}")
+            reason = f"the certificate of this node could not be renewed: {reason}"
+            own = self._claim.identity.node_id
+            self._incidents.report(IncidentKind.RENEWAL_FAILED, source=own, reason=reason, always=True)
 
     def _warn(self, left_ms: int) -> None:
         due = sum(left_ms <= stage_ms for stage_ms in WARNINGS_MS)
@@ -417,10 +420,9 @@ class CertificateRenewal:
         self._warned = due
         what = f"ends in {show_span(left_ms)}" if left_ms > 0 else "has expired, and other nodes refuse this one"
         remedy = RENEWED_HERE if self._keystore.has_authority() else RENEWED_BY_JOINING
-        self._tell(IncidentKind.CERTIFICATE_EXPIRES, f"the certificate of this machine {what}; {remedy}")
-
-    def _tell(self, kind: IncidentKind, reason: str) -> None:
-        self._incidents.report(kind, source=self._claim.identity.node_id, reason=reason, always=True)
+        reason, own = f"the certificate of this machine {what}; {remedy}", self._claim.identity.node_id
+        self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=own)  # each warning is news
+        self._incidents.begin(IncidentKind.CERTIFICATE_EXPIRES, source=own, reason=reason)
 
 
 ENROL_TIMEOUT_S: Final = 15.0

@@ -61,8 +61,10 @@ class MeshPolicy:
             policy = read_policy(order.text, is_signed=True) if order.text else None
         except PolicyError as error:
             reason = f"this version of zmesh does not understand the mesh's policy, and keeps the previous one: {error}"
-            self._runtime.incidents.report(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
+            self._runtime.incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             return
+        for author in self._runtime.incidents.sources(IncidentKind.POLICY_NOT_UNDERSTOOD):
+            self._runtime.incidents.end(IncidentKind.POLICY_NOT_UNDERSTOOD, source=author)
         self._order = order
         self._access.install(policy, is_observing=order.is_observed)
         self._messenger.policy_changed()
