@@ -14,7 +14,7 @@ import pytest
 from tests.integration.meshes import node_of
 from tests.subjects.work import KeyedSubject, WorkSubject
 from tests.testing.directed import directed
-from zmesh import AgentMessage, AgentNetwork, NetworkConfig, NetworkError
+from zmesh import AgentMessage, AgentNetwork, LockLost, NetworkConfig, NetworkError
 from zmesh.config import PLAIN_SETTINGS, PresetName
 from zmesh.coordinator import keyed_runner, leases, periodic, singletons
 from zmesh.coordinator.attempts import Attempts
@@ -25,7 +25,7 @@ from zmesh.core.strong import HeldLease
 from zmesh.incidents import IncidentLog
 from zmesh.process.tasks import Tasks
 from zmesh.state.strong.guard import StrongGuard
-from zmesh.state.strong.store import Lock
+from zmesh.state.strong.store import Lock, StrongValue
 from zmesh.testing import LivenessFailure, Place, Simulation, between, direct, draw_scenario, run_trial
 from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.simulation import CoroutineProcess
@@ -77,7 +77,14 @@ async def offer_agent(
         "w", lambda _key, _state: Worker(), store, network.node_id, TTL_S, 1e6, 1e6, TRUST_S, is_gone, is_gone, runtime
     )
     await agents.begin(await network.register_agent(handler=agents.answer), is_resting=False)
-    asked.append(asyncio.create_task(agents.request("key", idempotent=True)))
+
+    async def ask() -> AgentMessage:
+        while network.node_id != "n1" and not is_gone("n1"):  # noqa: ASYNC110  # else it would queue at n1
+            await asyncio.sleep(STEP_S)
+        agents.nodes_changed()
+        return await agents.request("key", idempotent=True)
+
+    asked.append(asyncio.create_task(ask()))
     return agents
 
 
@@ -405,7 +412,7 @@ class Workplace:
         self.simulation = simulation
         self.policy = b""  # the first node applies it
         self.holders: list[str] = []  # of the singleton, one after the other
-        self.agents: Counter[str] = Counter()  # by node: those that were made and not stopped
+        self.dropped: Counter[str] = Counter()  # by node: agents that were stopped after their lease had ended
         self.answering: Counter[bytes] = Counter()  # by node: its answers in the caller's last round
 
     async def stay(self, place: Place) -> None:
@@ -419,17 +426,20 @@ class Workplace:
             await asyncio.Event().wait()
 
     async def work(self, place: Place) -> None:
-        agents = self.agents
+        dropped = self.dropped
 
         class Named:
-            def __init__(self, _key: str, _state: object) -> None:
-                agents[place.name] += 1
+            def __init__(self, _key: str, state: StrongValue) -> None:
+                self._state = state
 
             def handle(self, _message: AgentMessage) -> bytes:
                 return place.name.encode()
 
-            def stop(self) -> None:
-                agents[place.name] -= 1
+            async def stop(self) -> None:
+                try:
+                    await self._state.put(b"")
+                except NetworkError as error:
+                    dropped[place.name] += isinstance(error, LockLost)
 
         async def schedule() -> None:
             self.holders.append(place.name)
@@ -457,8 +467,8 @@ class Workplace:
         await self.simulation.until(lambda: set(self.answering) == set(names), within_s, f"{names} answer")
 
     def has_dropped_agents(self, name: str) -> bool:
-        """Whether agents of a node have ended without being stopped, as with a lost lease."""
-        return self.agents[name] > self.answering[name.encode()]
+        """Whether agents of a node have ended with a lost lease."""
+        return self.dropped[name] > 0
 
 
 def play(scenario: Callable[[Workplace], Coroutine[Any, Any, None]]) -> Workplace:

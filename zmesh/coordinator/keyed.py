@@ -106,7 +106,7 @@ class KeyedAgents:
         self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}  # by key: requests without room, and sizes
         self._absent_since = self._clock()  # of the strong store, if it is absent
         self._was_absent = bool(store.absence)
-        self._is_closing = self._is_closed = False
+        self._is_leaving = self._is_closing = self._is_closed = False
         self._tasks = Tasks(runtime.incidents)
 
     # -- requests ------------------------------------------------------------------------------------------------------
@@ -133,11 +133,11 @@ class KeyedAgents:
         began, used, asked, turn = self._clock(), self._open.get(key, 0), slot.asked, TURN.get()
         if turn is not None and not turn.is_over:
             return await self._ask_in_turn(turn, key, slot, question, timeout_s, idempotent=idempotent)
-        if asked and used < KEY_WINDOW_BYTES and not idempotent:
+        if asked and used < KEY_WINDOW_BYTES and not idempotent and (agent := self._agent) is not None:
             size = len(question) + REQUEST_BYTES
             self._open[key] = used + size
             try:
-                answer = await self._own_agent.request(asked, question, timeout_s=timeout_s)
+                answer = await agent.request(asked, question, timeout_s=timeout_s)
             except UnknownAgent:  # the host has ended just now
                 pass
             except NetworkError as error:
@@ -147,8 +147,9 @@ class KeyedAgents:
                 if said[0] == HERE:
                     answer.payload = said[1:]
                     return answer
-            finally:
-                self._release(key, size)
+            finally:  # ``_release``, without a call in the usual case
+                if (used := self._open.pop(key) - size) or self._queued:
+                    self._admit(key, used)
         return await self._ask(key, slot, question, began, timeout_s, idempotent=idempotent)
 
     async def _ask(
@@ -195,10 +196,10 @@ class KeyedAgents:
             raise MinorityPartition(f"{AgentKey(self.name, key)} has not got the request: {self._store.absence}")
         turn, is_own = TURN.get(), slot.owner == self._own_agent.agent_id
         holds_up_rest = self._host is not None and self._host.is_resting and turn is not None and not turn.is_over
-        if (self._is_closing and is_own) or (holds_up_rest and not self._is_offered):
+        if (self._is_closing and is_own) or ((holds_up_rest or self._is_leaving) and not self._is_offered):
             raise PeerLost(
-                f"{AgentKey(self.name, key)} has not got the request: this node is ending its agents, and no other "
-                "node has taken that one over"
+                f"{AgentKey(self.name, key)} has not got the request: this node is drained or leaves, and no other "
+                "node has taken the key over"
             )
 
     @property
@@ -236,8 +237,11 @@ class KeyedAgents:
         return True
 
     def _release(self, key: str, size: int) -> None:
-        used = self._open.pop(key) - size
-        if self._queued and (queue := self._queued.get(key)) is not None:
+        self._admit(key, self._open.pop(key) - size)
+
+    def _admit(self, key: str, used: int) -> None:
+        """Let waiting requests into a window of which ``used`` bytes are left in use."""
+        if (queue := self._queued.get(key)) is not None:
             while queue and used < KEY_WINDOW_BYTES:
                 admitted, wanted = queue.popitem(last=False)
                 if not admitted.done():
@@ -373,6 +377,7 @@ class KeyedAgents:
 
     def leave_within(self, timeout_s: float) -> None:
         """The node calls ``close`` after so long at the latest. This limits the time of each ``stop()``."""
+        self._is_leaving = True
         if self._runner is not None:
             self._runner.end_within(timeout_s + LAST_STOP_S)
 

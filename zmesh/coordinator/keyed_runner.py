@@ -29,7 +29,7 @@ from zmesh.messaging.handlers import describe_error
 from zmesh.messaging.requests import DEADLINE
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage
-from zmesh.process.tasks import Tasks
+from zmesh.process.tasks import Tasks, is_cancelled
 from zmesh.state.strong.store import TIMEOUT_S, Fence, Lock, StrongStore, StrongValue
 
 logger = logging.getLogger("zmesh.work")
@@ -44,6 +44,7 @@ STOPS_PAUSE_S: Final = 1.0  # and for its agents to stop
 REBALANCE_S: Final = 60.0  # after this, a move that is not urgent pauses ever longer too, or a busy slot never moves
 HELD_UP_S: Final = 10.0  # until an agent that holds up an urgent move is reported
 HAND_OVER_S: Final = 300.0  # until its handler is cancelled
+MAX_IDLE_STOPS: Final = 128  # at a time: each may write its state, and a flood of writes would time out
 MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones try again
 
 SERVED, NOT_HERE = b"\0", b"\1"  # the first byte of an answer from an agent, and the whole answer that says "ask again"
@@ -114,6 +115,7 @@ class KeyedRunner:
         self._clock, self._request_clock = store.clock, runtime.clock
         self._slots = [ServedSlot() for _ in range(SLOTS)]
         self._busy: dict[RunningKey, Turn] = {}
+        self._stopping = 0  # turns of ``stop()``
         self._term: Lock | None = None
         self._held_until = 0.0  # the lease can be relied on at least until then
         self._ends_at = inf  # when the node leaves, whatever its agents do
@@ -146,7 +148,11 @@ class KeyedRunner:
         if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
             return self._answer_later(message, key, slot) if key else self._follow(message.payload)
         running.used_at = now
-        result = running.agent.handle(message)  # type: ignore[union-attr]  # without a turn, it has an agent
+        try:
+            result = running.agent.handle(message)  # type: ignore[union-attr]  # without a turn, it has an agent
+        except (Exception, asyncio.CancelledError) as error:
+            self._note_failure(running, error)
+            raise
         if type(result) is bytes:
             return SERVED + result
         if result is None:
@@ -210,11 +216,7 @@ class KeyedRunner:
         context = copy_context()  # tasks that the agent starts now do not belong to its first request
         context.run(DEADLINE.set, None)
         context.run(TURN.set, None)
-        try:
-            agent = context.run(self._factory, key, state)
-        except (Exception, asyncio.CancelledError) as error:
-            self._report(IncidentKind.KEYED_FAILED, running, f"could not be made: {': '.join(describe_error(error))}")
-            raise
+        agent = context.run(self._factory, key, state)
         if not callable(getattr(agent, "handle", None)):
             raise UsageError(f"the factory of {self._name!r} makes an object with handle(message), not {agent!r:.80}")
         return agent
@@ -223,21 +225,32 @@ class KeyedRunner:
         """Run a handler under the lease, and encode its answer."""
         try:
             return _served(await turn.run(LeasedWork(work, term)))
-        except (asyncio.CancelledError, TurnAbandoned):
+        except (asyncio.CancelledError, TurnAbandoned) as error:
             is_cut_off = term.is_lost or running.slot.fence is None
             if not (is_cut_off or turn.is_interrupted or turn.is_abandoned):
-                self._note_given_up(running, turn)
+                self._note_cancelled(running, turn, error)
                 raise
             if not self._is_closing:
                 raise MinorityPartition(CUT_OFF if is_cut_off else HUNG) from None
+        except Exception as error:
+            self._note_failure(running, error)
+            raise
         finally:
             self._end_turn(running, turn)
         await asyncio.Event().wait()  # the requester sees this node leave, as with the handler of any agent
         return NOT_HERE
 
-    def _note_given_up(self, running: RunningKey, turn: Turn) -> None:
-        took_s = self._clock() - turn.began_at
-        if took_s >= self._stop_s and turn.message is not None and turn.message.is_cancelled:
+    def _note_failure(self, running: RunningKey, error: BaseException) -> None:
+        """Report the first error of each type. More would be noise, since errors may be a program's way to say no."""
+        error_type, text = describe_error(error)
+        where = "handle()" if running.agent is not None else "the factory"
+        reason = f"{running.name} has failed in {where}, and its requester was told: {error_type}: {text:.200}"
+        self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
+
+    def _note_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
+        if not is_cancelled():
+            self._note_failure(running, error)
+        elif (took_s := self._clock() - turn.began_at) >= self._stop_s:
             what = f"had not answered after {took_s:.0f} s, when its requester gave up: look for what it waits for"
             self._report(IncidentKind.KEYED_HUNG, running, what)
 
@@ -259,6 +272,7 @@ class KeyedRunner:
     def _end_turn(self, running: RunningKey, turn: Turn) -> None:
         if running.turn is not turn:
             return  # it has ended already
+        self._stopping -= turn.message is None
         turn.end()
         running.turn, slot = None, running.slot
         del self._busy[running]
@@ -279,6 +293,7 @@ class KeyedRunner:
             if getattr(agent, "stop", None):
                 turn = self._begin_turn(running, None, self._clock())
                 turn.end_by(min(turn.began_at + self._stop_s, self._ends_at))
+                self._stopping += 1
                 self._tasks.spawn(self._stop(running, turn, agent), f"stop of {self._name}")
                 return
         while running.waiting and running.slot.is_open:
@@ -304,7 +319,7 @@ class KeyedRunner:
         except TurnAbandoned:
             pass
         except (Exception, asyncio.CancelledError) as error:
-            if turn.task is not None and turn.task.cancelling():
+            if is_cancelled():
                 raise
             logger.exception("%s has failed to stop", running.name)
             self._report(IncidentKind.KEYED_FAILED, running, f"has failed to stop: {': '.join(describe_error(error))}")
@@ -317,8 +332,11 @@ class KeyedRunner:
             await asyncio.sleep(self._idle_s / LOOKS)
             before = self._clock() - self._idle_s
             for slot in self._slots:
-                for running in [each for each in slot.keys.values() if each.used_at <= before and each.turn is None]:
-                    self._end(running)
+                for running in [each for each in slot.keys.values() if each.used_at <= before]:
+                    while self._stopping >= MAX_IDLE_STOPS:  # noqa: ASYNC110  # rare, and nobody waits for it
+                        await asyncio.sleep(WATCH_S / 10)
+                    if running.used_at <= before and running.turn is None:
+                        self._end(running)
 
     async def _end_hung(self) -> None:
         """Abandon turns that have had their time. Time in which this process stood still does not count."""
