@@ -487,6 +487,7 @@ class StateHost:
             RaftSettings(),
             # a new seed for each start, which a simulation can repeat
             random.Random(f"{own} {runtime.incarnation}"),
+            runtime.incarnation,
             credentials.voters,
         )
         return StrongService(

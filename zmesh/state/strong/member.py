@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
-from typing import Any, ClassVar, Final, NamedTuple, TypeGuard
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
 
 from zmesh.core.raft import (
     Apply,
@@ -22,6 +22,7 @@ from zmesh.core.raft import (
     Persist,
     Raft,
     RaftEffect,
+    RaftMessage,
     RaftSettings,
     RaftStatus,
     ReadPiece,
@@ -32,6 +33,8 @@ from zmesh.core.raft import (
     RoleChanged,
     Send,
     StorePiece,
+    VoteAnswer,
+    VoteRequest,
 )
 from zmesh.core.strong import (
     Command,
@@ -76,7 +79,6 @@ from zmesh.wire.strong import (
     WatchKeys,
     decode_command,
     decode_piece,
-    decode_raft,
     decode_request,
     encode_command,
     encode_raft,
@@ -88,6 +90,13 @@ logger = logging.getLogger("zmesh.strong")
 NEVER: Final = float("inf")
 # added to each timer: uvloop's timers have this resolution, and one that fires too early costs a turn of the loop
 TICK_S: Final = 0.001
+ELECTION: Final = (VoteRequest, VoteAnswer)
+
+
+class SendRaft(Protocol):
+    """Sends an encoded message to a member. ``is_election``: it asks for a vote, or answers that."""
+
+    def __call__(self, node_id: str, data: bytes, *, is_election: bool) -> None: ...
 
 
 class Member:
@@ -101,7 +110,7 @@ class Member:
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], float],
         file: MemberDisk,
-        send: Callable[[str, bytes], None],
+        send: SendRaft,
         server: StrongServer,
         settings: RaftSettings,
         rng: random.Random,
@@ -132,9 +141,8 @@ class Member:
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
-    def receive(self, node_id: str, data: bytes) -> None:
+    def receive(self, node_id: str, message: RaftMessage) -> None:
         """Handle a message of another member. Raises ``ProtocolViolation``."""
-        message = decode_raft(data)
         if not self._is_closed:
             self.perform(self.machine.receive(self._clock(), node_id, message))
 
@@ -180,7 +188,7 @@ class Member:
     def _tell(self, effect: Send) -> None:
         if self._encoded[0] is not effect.message:
             self._encoded = effect.message, encode_raft(effect.message)
-        self._send(effect.to, self._encoded[1])
+        self._send(effect.to, self._encoded[1], is_election=type(effect.message) in ELECTION)
 
     def _persist(self, effect: Persist) -> None:
         self._file.persist(effect)
@@ -267,12 +275,16 @@ class Member:
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
-    async def close(self) -> None:
+    def stop(self) -> None:
         """Stop sending, answering and voting."""
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
         self.pending.close()
+
+    async def close(self) -> None:
+        """Stop, and wait for the work in the background."""
+        self.stop()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -450,6 +462,11 @@ class StrongServer:
     def serve(self, member: Member) -> None:
         """Start to answer for a member, which reports every change to this object."""
         self._member, self._watches = member, WatchServer(member.store)
+
+    def stop(self) -> None:
+        """End all watches and leases, because the member's store must not be used any more."""
+        self._leases, self._alone_since = None, self._clock()
+        self.restored()
 
     @property
     def watchers(self) -> list[str]:

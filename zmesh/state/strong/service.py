@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Protocol, Unpack
+from typing import Final, Protocol, Unpack
 
 from msgspec import Struct
 
 from zmesh.core.membership.messages import RecordChanges, StrongPart
 from zmesh.core.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
 from zmesh.core.strong import Put, Range, ReadResult, Txn
-from zmesh.errors import JournalError, KeystoreError, NetworkError
+from zmesh.errors import NetworkError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.process.tasks import Tasks
 from zmesh.registry.registry import Registry, StartupPeers
@@ -23,12 +23,12 @@ from zmesh.security.access import AccessControl
 from zmesh.state.channel import Channel, Service
 from zmesh.state.strong.absence import MEETING_S, Attendance, VoterMemory
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
-from zmesh.state.strong.disk import MemberDisk, MemberStorage
+from zmesh.state.strong.disk import MemberStorage
 from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of
 from zmesh.state.strong.member import Member, StrongServer
+from zmesh.state.strong.seat import Seat
 from zmesh.state.strong.store import TIMEOUT_S, StrongValue
 from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, Seating, VoterPlanner, VoterSettings
-from zmesh.storage.files import JournalLoss
 from zmesh.wire.strong import (
     CommandResults,
     DescribeGroup,
@@ -47,7 +47,6 @@ from zmesh.wire.strong import (
     SubmitReads,
     WatchBroken,
     WatchKeys,
-    decode_raft,
     decode_strong,
     encode_command,
     encode_strong,
@@ -75,6 +74,7 @@ class MemberSettings(Struct, frozen=True):
     founder: Callable[[], tuple[bytes, str]] | None
     raft: RaftSettings
     rng: random.Random  # draws the election timeouts
+    incarnation: int
     memory: VoterMemory
 
 
@@ -106,7 +106,6 @@ class StrongService:
         access: AccessControl,
         least_wait_s: float,
     ) -> None:
-        self.member: Member | None = None
         self._channel, self._registry, self._clock = channel, registry, clock
         self._settings, self._own = settings, settings.own
         self._announce, self._incidents, self._has_met = announce, incidents, peers.are_met
@@ -115,8 +114,6 @@ class StrongService:
         self._least_wait_s = least_wait_s
         self._is_used = False  # whether this node's program has asked for a strong key, a lock or the like
         self._announced: tuple[str, ...] = ()  # the voters in this node's record
-        self._file: MemberDisk | None = None
-        self._opening: asyncio.Task[None] | None = None
         self._is_leaving = False
         self._planner = VoterPlanner(planning)
         self._review_at = self._seek_at = 0.0
@@ -133,6 +130,17 @@ class StrongService:
             Tasks(incidents),
             self._send_check,
             lambda: self._requests.is_leaderless,
+        )
+        self._seat = Seat(
+            settings,
+            channel,
+            self._server,
+            clock,
+            incidents,
+            is_up=attendance.is_up,
+            has_met=self._has_met,
+            members_up=lambda: [name for name in attendance.members_up() if name != self._own],
+            changed=lambda: announce(strong=self.part if self.member is None else StrongPart.MEMBER),
         )
         self._requests: GroupRequests = GroupRequests(self._loop, clock, self._send, self.members, attendance.missing)
         self._watches = WatchClient(self._loop, self._send, self.members, self._check)
@@ -152,6 +160,10 @@ class StrongService:
         access.on_policy.append(self._policy_changed)
 
     # -- members of the group ------------------------------------------------------------------------------------------
+
+    @property
+    def member(self) -> Member | None:
+        return self._seat.member
 
     def members(self) -> list[str]:
         """The nodes that may know the leader. If there are none, ask a node to create the store."""
@@ -217,9 +229,6 @@ class StrongService:
             stream = message.watch if isinstance(message, KeyEvents) else 0
             self._channel.send(node_id, Service.STRONG, encode_strong(message), is_urgent=True, stream=stream)
 
-    def _send_raft(self, node_id: str, data: bytes) -> None:
-        self._channel.send(node_id, Service.RAFT, data, is_urgent=True)
-
     def _receive_from(self, node_id: str, payload: bytes) -> None:
         message = decode_strong(payload)
         if isinstance(message, ANSWERS) or self._guard.is_allowed(node_id, message):
@@ -231,10 +240,10 @@ class StrongService:
         if isinstance(message, ANSWERS):
             self._receive_answer(node_id, message)
         elif isinstance(message, MemberDamaged):
-            self._damaged[node_id], self._review_at = None, 0.0
+            if self.member is not None and self.member.is_leader:
+                self._damaged[node_id], self._review_at = None, 0.0
         elif isinstance(message, Readmit):
-            if self._file is not None and self._file.damage:
-                self._begin(self._reset(self._file, message.group_id, message.term, node_id))
+            self._seat.readmit(message.group_id, message.term, node_id)
         elif self.member is not None:
             if isinstance(message, RenewLeases):
                 message = self._guard.renewable(node_id, message)
@@ -276,16 +285,12 @@ class StrongService:
         self._watches.receive(node_id, message)
 
     def _receive_raft(self, node_id: str, payload: bytes) -> None:
-        if self.member is not None:
-            if self._access.may_keep_state(node_id) or node_id in self.member.status().configuration.members:
-                foreign = self.member.machine.foreign_messages
-                self.member.receive(node_id, payload)
-                if self.member.machine.foreign_messages > foreign:
-                    self._report_other_store(node_id)
-        elif self._file is not None and self._file.damage:
-            self._send(node_id, MemberDamaged(decode_raft(payload).group_id))
-        else:  # the group adds this node
-            self._begin(self._open(decode_raft(payload).group_id, founds=False))
+        member = self.member
+        may_speak = (
+            member is None or self._access.may_keep_state(node_id) or node_id in member.status().configuration.members
+        )
+        if may_speak and not self._seat.receive(node_id, payload):
+            self._report_other_store(node_id)
 
     def _report_other_store(self, node_id: str) -> None:
         reason = (
@@ -298,6 +303,7 @@ class StrongService:
     def _session_lost(self, node_id: str) -> None:
         """Handle the end of a session with a node, which normally means that the node has restarted."""
         self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
+        self._seat.peer_changed(node_id)
         self._requests.node_restarted(node_id)
         self._watches.node_lost(node_id)
         is_up = self._attendance.is_up(node_id)
@@ -305,6 +311,7 @@ class StrongService:
 
     def disconnected(self, node_id: str) -> None:
         """Handle a broken connection to a node, whose process may have ended."""
+        self._seat.peer_changed(node_id)
         self._requests.node_lost(node_id)
         self._watches.node_lost(node_id)
         if self.member is not None:
@@ -315,6 +322,7 @@ class StrongService:
 
         ``disconnected`` is not enough, because a goodbye can end a link before its connection breaks.
         """
+        self._seat.peer_changed(node_id)
         member = self.member
         if member is not None and any(peer.name == node_id and peer.match for peer in member.status().peers):
             member.peer_lost(node_id)
@@ -330,29 +338,13 @@ class StrongService:
     def start(self) -> None:
         """Continue as a member if this node was one before."""
         self._attendance.start()
-        if self._settings.storage is not None and self._settings.storage.exists():
-            self._begin(self._open(b"", founds=False))
-
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Open the file in the background, unless that is running or done."""
-        is_free = self.member is None and (self._opening is None or self._opening.done())
-        if is_free and self._settings.storage is not None and not self._is_leaving:
-            self._opening = self._loop.create_task(self._attempt(work), name="zmesh strong store")
-        else:
-            work.close()
-
-    async def _attempt(self, work: Coroutine[Any, Any, None]) -> None:
-        try:
-            await work
-        except (JournalError, KeystoreError) as error:
-            where = str(self._settings.storage)
-            reason = f"this node cannot hold the strong store: {error}"
-            self._incidents.begin(IncidentKind.STRONG_FAILED, source=where, reason=reason)
+        self._seat.start()
 
     def _asked_to_found(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
         if self._settings.founder is not None:
-            self._begin(self._found_group(self._settings.founder, node_id))
+            if self._has_met():  # the others may have the store
+                self._seat.begin(self._found_group(self._settings.founder, node_id))
         elif known := self._attendance.known:
             self._send(node_id, NotLeader(FOUNDING, "", list(known)))
 
@@ -360,56 +352,14 @@ class StrongService:
         """Create the group if this node is its founder. If the founder is gone, answer with its name."""
         group_id, name = await asyncio.to_thread(founder)
         if name == self._own:
-            await self._open(group_id, founds=True)
+            if not await self._seat.found(group_id) and (known := self._attendance.known):
+                self._send(asked_by, NotLeader(FOUNDING, "", list(known)))
         elif not self._attendance.is_up(name) and self._clock() - self._began_at > MEETING_S:
             if not self._attendance.known:  # else the store's absence is reported, with the present voters
                 reason = f"no node that has the strong store can be reached from here: start {name}, which began it"
                 reason = f"{reason}, or another that has it"
                 self._incidents.report(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
             self._send(asked_by, NotLeader(FOUNDING, "", list(self._attendance.known or [name])))
-
-    async def _open(self, group_id: bytes, *, founds: bool) -> None:
-        """Open the file, and become a member of the group that it names. A new file gets ``group_id``."""
-        if self._file is None:
-            self._file = await asyncio.to_thread(self._open_file)
-        file = self._file
-        if file.damage:
-            reason = f"this node does not vote until the leader has added it again: {file.damage}"
-            self._incidents.begin(IncidentKind.STRONG_DAMAGED, source="", reason=reason)
-            return
-        if group_id and not file.group_id:
-            await (file.found if founds else file.enter)(group_id, self._own)
-        if file.group_id:
-            self._become_member(file)
-
-    async def _reset(self, file: MemberDisk, group_id: bytes, term: int, leader: str) -> None:
-        """Start with an empty file. The leader has removed this member because of its damage, and admitted it again."""
-        await file.reset(group_id, self._own, term, leader)
-        self._become_member(file)
-
-    def _open_file(self) -> MemberDisk:
-        storage = self._settings.storage
-        if storage is None:
-            raise JournalError("this node keeps no files")
-        return storage.open(self._own, self._loop.call_soon_threadsafe, self._written, self._found_damaged)
-
-    def _written(self, token: int, error: Exception | None) -> None:
-        if self.member is not None:
-            self.member.written(token, error)
-
-    def _found_damaged(self, loss: JournalLoss) -> None:
-        self._incidents.report(IncidentKind(loss.cause), source=str(self._settings.storage), reason=loss.detail)
-
-    def _become_member(self, file: MemberDisk) -> None:
-        if not self._is_leaving:
-            settings = self._settings
-            self.member = Member(
-                self._loop, self._clock, file, self._send_raft, self._server, settings.raft, settings.rng
-            )
-            self._server.serve(self.member)
-            self._announce(strong=StrongPart.MEMBER)
-            self._incidents.end(IncidentKind.STRONG_FAILED, source=str(settings.storage))
-            self._incidents.end(IncidentKind.STRONG_DAMAGED, source="")
 
     # -- choosing the members ------------------------------------------------------------------------------------------
 
@@ -419,6 +369,7 @@ class StrongService:
         if now < self._review_at:
             return
         self._review_at = now + REVIEW_S
+        self._seat.review(now)
         member = self.member
         status = member.status() if member is not None else None
         self._attendance.review(now, status)
@@ -474,7 +425,7 @@ class StrongService:
         """Tell nodes with damaged files that they are out of the group, so that they start with empty ones."""
         for name in [name for name in self._damaged if name not in status.configuration.members]:
             del self._damaged[name]
-            self._send(name, Readmit(self._file.group_id if self._file is not None else b"", status.term))
+            self._send(name, Readmit(self._seat.group_id, status.term))
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
@@ -492,14 +443,14 @@ class StrongService:
 
     async def _leave_group(self) -> None:
         self._is_leaving = True
+        self._seat.refuse_work()
         member, deadline = self.member, self._clock() + HAND_OVER_S
         if member is None:
             return
         if member.is_leader and len(member.status().configuration.voters) > 1:
             member.perform(member.machine.transfer(self._clock()))
             await self._server.wait_until_led_by_another(deadline)
-        self.member = None
-        await member.close()
+        await self._seat.leave()
 
     async def _give_up_vote(self, member: Member, wait_s: float) -> None:
         """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
@@ -517,8 +468,8 @@ class StrongService:
             if member.is_leader:
                 self._damaged |= dict.fromkeys(leaving)  # so that they are removed as soon as the others can vote
                 self._review_members(self._clock(), member, staying)
-            elif self._file is not None and (leader := member.status().leader):
-                self._send(leader, MemberDamaged(self._file.group_id))  # the leader removes such a member at once
+            elif leader := member.status().leader:
+                self._send(leader, MemberDamaged(self._seat.group_id))  # the leader removes such a member at once
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
 
@@ -537,11 +488,8 @@ class StrongService:
         """Leave the group, and close the file for the next start."""
         await self.client.close(error)
         await self._attendance.close()
-        if self._opening is not None:
-            await asyncio.gather(self._opening, return_exceptions=True)
         await self._leave_group()
-        if self._file is not None:
-            await asyncio.to_thread(self._file.close)
+        await self._seat.close()
 
 
 def _seating_in(member: Member) -> Seating:
