@@ -742,7 +742,7 @@ class Messenger:
         )
         self.queues = Queues(runtime, registry, self.router, plane.requests, self._append)
         self.groups = Groups(plane, seal, self.queues, self.announce, announce_publisher, peers)
-        self.health = HealthMonitor(self._announce_health)
+        self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
         self.recipients = Recipients(plane, registry, self.router, self.groups, durable, self._agents, member_absence_s)
         self._records: dict[int, AgentRecord] = {}  # by agent id

@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -18,6 +19,7 @@ from msgspec import Struct
 
 from zmesh.errors import ConfigurationError
 from zmesh.model import is_number
+from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.registry.health")
 
@@ -53,8 +55,8 @@ class HealthMonitor:
     ``changed`` is called after agents have become healthy or unhealthy: once for all of one turn of the loop.
     """
 
-    def __init__(self, changed: Callable[[], None]) -> None:
-        self._changed = changed
+    def __init__(self, changed: Callable[[], None], tasks: Tasks) -> None:
+        self._changed, self._tasks = changed, tasks
         self._loop = asyncio.get_running_loop()
         self._telling: asyncio.Handle | None = None
         self._asking: dict[int, asyncio.Task[None]] = {}
@@ -68,8 +70,8 @@ class HealthMonitor:
         """Begin to check an agent, if it has a health check."""
         if health is not None:
             self._well[agent_id] = False
-            asking = self._ask_on(agent_id, health)
-            self._asking[agent_id] = self._loop.create_task(asking, name=f"zmesh health of agent {agent_id}")
+            asking = partial(self._ask_on, agent_id, health)
+            self._asking[agent_id] = self._tasks.keep(f"health of agent {agent_id}", asking)
 
     async def forget(self, agent_id: int) -> None:
         """Stop checking an agent, and cancel a check that runs."""
