@@ -227,7 +227,7 @@ def test_what_was_taken_from_a_node_that_was_cut_off_is_told_as_it_ended(is_done
             if not is_done:
                 raise ValueError("not today")
 
-        async with zmesh.AgentNetwork(zmesh.NetworkConfig(mesh="simulated", durable_attempts=1), place.planes) as node:
+        async with zmesh.AgentNetwork(zmesh.NetworkConfig(mesh="simulated", durable_attempts=2), place.planes) as node:
             await join_queue(await node.register_agent(int(place.name[1:]), handler=handle))
             await asyncio.Event().wait()
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, KeysView, Mapping, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import islice
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import Struct
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     import random
 
 __all__ = [
+    "ENDED",
     "Cause",
     "DeleteMessages",
     "DeliverRun",
@@ -110,6 +111,11 @@ class InboxRun(NamedTuple):
     row: int = 0  # its row in the journal
     expires_at: float | None = None  # on the machine's clock
     attempts: int = 0  # as read from the journal; a message that has been attempted is a run by itself
+    is_shared: bool = False  # its sender keeps it too, and may give it to another agent
+    is_suspect: bool = False  # another node was lost while it had these messages
+
+
+ENDED: Final = -1  # in place of its attempts: the message has ended, although an earlier one of its run has not
 
 
 def parts_by_attempts(run: InboxRun, attempts: Mapping[int, int]) -> list[InboxRun]:
@@ -226,7 +232,19 @@ class OutboxEntry:
 class OutboundStream:
     """The messages to one agent with one priority. Those in ``out`` have lower numbers than those in ``waiting``."""
 
-    __slots__ = ("claimable", "gone", "newest", "node", "out", "out_count", "priority", "to_agent", "waiting", "wants")
+    __slots__ = (
+        "claimable",
+        "gone",
+        "is_held",
+        "newest",
+        "node",
+        "out",
+        "out_count",
+        "priority",
+        "to_agent",
+        "waiting",
+        "wants",
+    )
 
     def __init__(self, to_agent: int, priority: int) -> None:
         self.to_agent = to_agent
@@ -236,6 +254,7 @@ class OutboundStream:
         self.out_count = 0  # messages
         self.gone = 0  # runs in ``waiting`` that have expired and are not removed yet
         self.newest = 0  # the last number given
+        self.is_held = False  # its messages get new numbers: nothing is posted, and no answer counts
         self.claimable = 0  # a node may acknowledge messages up to this number: they were posted to some node
         self.node: ReceivingNode | None = None  # the node it was last posted to
         self.wants: ReceivingNode | None = None  # the node to post it to next
@@ -259,10 +278,11 @@ class OutboundStream:
 class ReceivingNode:
     """The runs posted to one node, and the streams with more for it: they take turns, higher priorities first."""
 
-    __slots__ = ("_posts", "_queues", "_room", "node_id", "out", "out_bytes")
+    __slots__ = ("_last_shared", "_posts", "_queues", "_room", "node_id", "out", "out_bytes")
 
-    def __init__(self, node_id: str, room: Mapping[int, int]) -> None:
-        """``room`` is shared with the ``DurableSender``: the limits of messages out, by agent."""
+    def __init__(self, node_id: str, room: Mapping[int, int], last_shared: Callable[[int, int], int]) -> None:
+        """Both are those of the ``DurableSender``. ``room`` has the limits of messages out, by agent."""
+        self._last_shared = last_shared
         self.node_id = node_id
         self._room = room
         self.out: dict[OutboundStream, None] = {}
@@ -326,7 +346,7 @@ class ReceivingNode:
     def _take(self, stream: OutboundStream, budget: int, runs: list[OutboxRun], afters: list[int]) -> int:
         """Move waiting runs of a stream into the Post, as far as they fit. Returns their size in bytes."""
         waiting, out, used = stream.waiting, stream.out, 0
-        after = out[-1].run.last if out else 0
+        after = out[-1].run.last if out else self._last_shared(stream.to_agent, stream.priority)
         while waiting:
             entry = waiting[0]
             if entry.state is GONE:
@@ -361,7 +381,9 @@ class DurableSender:
     message before has expired. The first message that is still stored has 0.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, last_shared: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
+        """``last_shared`` returns the last number of a stream that was acknowledged and is still stored, or 0."""
+        self._last_shared = last_shared
         self.unplaced = 0  # answers about streams that were not posted to the answering node
         self.streams: dict[tuple[int, int], OutboundStream] = {}
         self._of_agent: dict[int, list[OutboundStream]] = {}
@@ -470,6 +492,36 @@ class DurableSender:
             expired += self._take_back(stream, now)
         return (*_forget(expired, Cause.EXPIRED), *self.go_on(now, streams))
 
+    def put_back(self, now: float, runs: Sequence[tuple[OutboxRun, int, float | None]]) -> tuple[SenderEffect, ...]:
+        """Post runs of one stream again, before all others: their node has acknowledged them, and then lost them."""
+        stream = self._stream(runs[0][0].to_agent, runs[0][0].priority)
+        expired = self._take_back(stream, now)
+        for run, size, expires_at in reversed(runs):
+            entry = OutboxEntry(run, size + RECORD_BYTES * (1 + run.last - run.first), expires_at)
+            stream.waiting.appendleft(entry)
+            stream.newest, stream.claimable = max(stream.newest, run.last), max(stream.claimable, run.last)
+            if expires_at is not None:
+                self._watch(entry, expires_at)
+        return (*_forget(expired, Cause.EXPIRED), *self.go_on(now, (stream,)))
+
+    def hold(self, now: float, to_agent: int, priority: int, *, is_held: bool) -> tuple[SenderEffect, ...]:
+        """Stop a stream while its messages get new numbers, or post it again from its beginning."""
+        stream = self._stream(to_agent, priority)
+        stream.is_held = is_held
+        return (*_forget(self._take_back(stream, now), Cause.EXPIRED), *self.go_on(now, (stream,)))
+
+    def runs_of(self, to_agent: int, priority: int) -> Iterator[OutboxRun]:
+        """The runs of a stream that no node has acknowledged, in order."""
+        if (stream := self.streams.get((to_agent, priority))) is not None:
+            yield from (entry.run for entry in chain(stream.out, stream.waiting) if entry.state is not GONE)
+
+    def claimable_by(self, node_id: str, to_agent: int, priority: int) -> int | None:
+        """The last number that a node can have got of a stream; None if the stream was not last posted to it."""
+        stream = self.streams.get((to_agent, priority))
+        if stream is None or stream.is_held or stream.node is None or stream.node.node_id != node_id:
+            return None
+        return stream.claimable
+
     def withdraw(self, now: float, run: OutboxRun) -> tuple[SenderEffect, ...]:
         """Drop a run that is damaged, or was given to another agent. No ``ForgetMessages`` follows."""
         stream = self.streams[run.to_agent, run.priority]
@@ -527,7 +579,7 @@ class DurableSender:
     def _answered(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundStream | None:
         """Find the stream that a node answers about; None if it was not last posted to that node."""
         stream = self.streams.get((to_agent, priority))
-        if stream is None or stream.node is None or stream.node.node_id != node_id:
+        if stream is None or stream.is_held or stream.node is None or stream.node.node_id != node_id:
             self.unplaced += 1
             return None
         if last > stream.claimable:
@@ -582,13 +634,13 @@ class DurableSender:
         for stream in streams:
             if stream.node is not None:
                 nodes[stream.node] = None  # there may be room again
-            place = self._places.get(stream.to_agent)
+            place = None if stream.is_held else self._places.get(stream.to_agent)
             if place is None or (stream.out and stream.node is not None and stream.node.node_id != place):
                 stream.wants = None
                 continue
             node = self._nodes.get(place)
             if node is None:
-                node = self._nodes[place] = ReceivingNode(place, self._room)
+                node = self._nodes[place] = ReceivingNode(place, self._room, self._last_shared)
             nodes[node] = None
             stream.wants = node
             if stream.waiting:
@@ -634,12 +686,13 @@ def _forget(runs: list[OutboxRun], cause: Cause) -> tuple[SenderEffect, ...]:
 class PendingRun:
     """Messages in the receiver's journal that have not ended yet."""
 
-    __slots__ = ("attempts", "is_gone", "is_out", "may_begin", "run")
+    __slots__ = ("attempts", "is_gone", "is_out", "is_suspect", "may_begin", "run")
 
     def __init__(self, run: InboxRun, *, may_begin: bool) -> None:
         self.run = run
         self.attempts = run.attempts
         self.may_begin = may_begin  # the first attempt may begin before it is counted in the journal
+        self.is_suspect = not may_begin  # it may have killed a process
         self.is_out = False
         self.is_gone = False
 
@@ -651,6 +704,7 @@ class InboundStream:
         "accepted",
         "agent",
         "cut",
+        "gap_at",
         "gone",
         "in_flight",
         "is_gap_reported",
@@ -672,6 +726,7 @@ class InboundStream:
         self.accepted = last  # the last number judged to be new; equals ``last`` if no commit is running
         self.in_flight: deque[int] = deque()  # the last numbers of runs that are being committed
         self.is_gap_reported = False  # of the present gap; once is enough, as the sender then sends all after it again
+        self.gap_at = 0  # the last message that came behind the present gap
         self.undone_at = -1  # ``last`` when a commit failed
         self.waiting: deque[PendingRun] = deque()
         self.gone = 0  # runs in ``waiting`` that have expired and are not removed yet
@@ -718,6 +773,9 @@ class ReceivingAgent:
             self._queues = [self._by_priority[each] for each in sorted(self._by_priority, reverse=True)]
         return queue
 
+    def has_messages(self) -> bool:
+        return self.in_hand > 0 or any(stream.head() is not None for queue in self._queues for stream in queue)
+
     def next(self) -> InboundStream | None:
         """Take the next stream of the highest priority that has one; None if there is none or the agent is busy."""
         if self.in_hand >= self.slots:
@@ -753,6 +811,9 @@ class DurableReceiver:
     Only the first run of each stream is handed out, until all its messages have succeeded or failed for good. A message
     that has failed becomes a run by itself. So order is kept even when attempts fail, and a stream whose first message
     waits for its next attempt does not delay other streams.
+
+    When a process dies, all messages that it was handling are **suspects**. A suspect has its last attempt while no
+    other suspect runs, so that it becomes a dead letter only if it has killed the process itself.
     """
 
     def __init__(self, random: random.Random, attempts: int = ATTEMPTS) -> None:
@@ -766,6 +827,8 @@ class DurableReceiver:
         self._touched: dict[ReceivingAgent, None] = {}  # agents that may be able to take a run now
         self._serial = 0
         self._expiring = 0  # live runs that have an expiry
+        self._suspects: dict[InboundStream, bool] = {}  # those handed out, and whether for their last attempt
+        self._parked: dict[InboundStream, None] = {}  # streams that wait for them
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
 
@@ -785,14 +848,14 @@ class DurableReceiver:
             stream = self.streams.get(run.stream)
             if stream is None or run.last > stream.last:
                 raise InternalError(f"{run} is beyond the last of its stream")
-            if run.attempts >= self._attempts:
+            if run.attempts >= self._attempts and not run.is_shared:  # else another node may have the dead letter
                 effects.append(MakeDeadLetter(run, ended_text(run.attempts, self._attempts), run.attempts))
                 continue
-            if run.attempts and not stream.waiting:
+            if 0 < run.attempts < self._attempts and not stream.waiting:
                 self._retry_later(now, stream, run.attempts)
             count = before.get(run.stream, 0)
             before[run.stream] = count + 1 + run.last - run.first
-            self._keep(stream, PendingRun(run, may_begin=count >= COUNTED_AT_START))
+            self._keep(stream, PendingRun(run, may_begin=count >= COUNTED_AT_START and not run.attempts))
         return self.settle(now, effects)
 
     def readmit(self, now: float, runs: Iterable[InboxRun]) -> tuple[ReceiverEffect, ...]:
@@ -825,6 +888,10 @@ class DurableReceiver:
         judged = state.accepted if state is not None else 0
         if first > judged and after > judged:
             self.gaps += 1
+            if state is not None:
+                if first <= state.gap_at:  # the sender has begun again, so it has not heard of the gap
+                    state.is_gap_reported = False
+                state.gap_at = first
             return None
         new = first if first > judged else min(judged, last) + 1
         self.duplicates += new - first
@@ -834,7 +901,7 @@ class DurableReceiver:
             state.accepted = last
             state.in_flight.append(last)
         if state is not None:
-            state.is_gap_reported = False
+            state.is_gap_reported, state.gap_at = False, 0
         return new
 
     def answers(self, judged: Iterable[tuple[StreamKey, int | None]]) -> tuple[Kept | Gap, ...]:
@@ -861,7 +928,7 @@ class DurableReceiver:
                 check(False, f"{run} was committed, and what was judged before it in its stream was not")
             state.in_flight.popleft()
             state.last = run.last
-            self._keep(state, PendingRun(run, may_begin=True))
+            self._keep(state, PendingRun(run, may_begin=not (run.attempts or run.is_suspect)))
         return self.settle(now, [])
 
     def undo(self, now: float, runs: Iterable[InboxRun]) -> None:
@@ -936,7 +1003,7 @@ class DurableReceiver:
             self._end(held)
             self._take_back(stream)
         else:
-            held.may_begin = False
+            held.may_begin = held.is_suspect = False
             self._take_back(stream, held)
             self._retry_later(now, stream, held.attempts)
         effects += self._cut_rest(stream)
@@ -978,6 +1045,53 @@ class DurableReceiver:
         self.wake(state)
         return self.settle(now, effects)
 
+    def waiting_runs(self, stream: StreamKey) -> Iterator[InboxRun]:
+        """The runs of a stream that are not handed out, in order."""
+        if (state := self.streams.get(stream)) is not None:
+            yield from (held.run for held in state.waiting if not held.is_gone)
+
+    def unended_runs(self, stream: StreamKey) -> list[InboxRun]:
+        """All runs of a stream that have not ended, in order."""
+        state = self.streams.get(stream)
+        return [*([state.out.run] if state is not None and state.out is not None else []), *self.waiting_runs(stream)]
+
+    def blocked_after(self, now: float, stream: StreamKey, for_s: float) -> int | None:
+        """The number behind which a stream waits for a suspect, or ``for_s`` for its next attempt; else None."""
+        state = self.streams.get(stream)
+        if state is None or state.out is not None or (head := state.head()) is None:
+            return None
+        if state in self._parked:
+            return head.run.first - 1
+        return head.run.last if state.retry_at is not None and state.retry_at >= now + for_s else None
+
+    def shorten(self, run: InboxRun, last: int) -> None:
+        """Let the messages after ``last`` of a run that is handed out wait again. Suspend its stream first."""
+        stream, held = self._delivered(run)
+        if last < held.run.first:
+            held.attempts -= 1
+            held.may_begin = not (held.attempts or held.is_suspect)
+            self._take_back(stream, held)
+        elif last < held.run.last:
+            rest = PendingRun(held.run._replace(first=last + 1), may_begin=True)
+            held.run = held.run._replace(last=last)
+            stream.waiting.appendleft(rest)
+            self._watch(stream, rest)
+
+    def give_away(self, now: float, stream: StreamKey, runs: Container[InboxRun]) -> tuple[ReceiverEffect, ...]:
+        """End waiting runs that this node has stored for other agents, and continue their suspended stream."""
+        state = self.streams[stream]
+        effects = self._cut(state, ANY_NUMBER, (), runs.__contains__)
+        state.suspended_until = None
+        self.wake(state)
+        return self.settle(now, effects)
+
+    def unserved(self) -> list[int]:
+        """The agents that are not here, and for which messages wait."""
+        return [agent_id for agent_id, agent in self._agents.items() if not agent.slots and agent.has_messages()]
+
+    def is_served(self, agent_id: int) -> bool:
+        return agent_id in self._agents and self._agents[agent_id].slots > 0
+
     def _cut_rest(self, stream: InboundStream) -> list[ReceiverEffect]:
         """Apply a ``share`` that was called while the stream's run was handed out."""
         cut, stream.cut = stream.cut, None
@@ -987,6 +1101,7 @@ class DurableReceiver:
         self, state: InboundStream, last: int, left: Sequence[tuple[int, int]], is_shared: Callable[[InboxRun], bool]
     ) -> list[ReceiverEffect]:
         effects: list[ReceiverEffect] = []
+        head = state.head()
         waiting, state.waiting, state.gone = state.waiting, deque(), 0
         for held in waiting:
             if held.is_gone:
@@ -1006,6 +1121,8 @@ class DurableReceiver:
                     self._watch(state, state.waiting[-1])
                 else:
                     effects.append(DeleteMessages((part,), Cause.MOVED))
+        if head is not None and head.is_gone:
+            state.retry_at = None
         return effects
 
     def last_ended(self, stream: StreamKey) -> int:
@@ -1073,11 +1190,18 @@ class DurableReceiver:
         self._touched.clear()
         return tuple(effects)
 
-    def _deliver(self, agent: ReceivingAgent) -> Iterator[DeliverRun]:
+    def _deliver(self, agent: ReceivingAgent) -> Iterator[DeliverRun | MakeDeadLetter]:
         while (stream := agent.next()) is not None:
             held = stream.head()
             if held is None or not self.can_deliver(stream):
                 continue  # ``wake`` is called when that changes
+            if held.attempts >= self._attempts:
+                self._end(stream.waiting.popleft())
+                self.wake(stream)
+                yield MakeDeadLetter(held.run, ended_text(held.attempts, self._attempts), held.attempts)
+                continue
+            if held.is_suspect and not self._admit_suspect(stream, held):
+                continue
             stream.waiting.popleft()
             stream.out = held
             agent.in_hand += 1
@@ -1085,6 +1209,15 @@ class DurableReceiver:
             held.attempts += 1
             may_begin, held.may_begin = held.may_begin, True  # its next attempts are counted from now on
             yield DeliverRun(held.run, held.attempts, must_count_first=not may_begin)
+
+    def _admit_suspect(self, stream: InboundStream, held: PendingRun) -> bool:
+        is_last = 0 < held.attempts == self._attempts - 1
+        # One that has its last attempt is alone, so only the first need be looked at.
+        if self._suspects and (is_last or next(iter(self._suspects.values()))):
+            self._parked[stream] = None
+            return False
+        self._suspects[stream] = is_last
+        return True
 
     def can_deliver(self, stream: InboundStream) -> bool:
         return stream.out is None and stream.retry_at is None and stream.suspended_until is None
@@ -1130,6 +1263,10 @@ class DurableReceiver:
             stream.out.is_out = False
             stream.out = None
         stream.agent.in_hand -= 1
+        if self._suspects.pop(stream, None) is not None and not self._suspects:
+            parked, self._parked = self._parked, {}
+            for each in parked:
+                self.wake(each)
         if held is not None:
             stream.waiting.appendleft(held)
         self.wake(stream)

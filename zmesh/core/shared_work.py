@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import enum
 from collections import Counter, OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Final
 
 from zmesh.core.durable import OutboxRun
@@ -52,6 +53,21 @@ class SharedWork:
     def beyond(self, to_agent: int, priority: int, last: int) -> list[OutboxRun]:
         """The stream's runs after ``last``, which the node had reported as stored, and now reports as missing."""
         return [run for run in self._stored.get((to_agent, priority), ()) if run.last > last]
+
+    def within(self, to_agent: int, priority: int, first: int, last: int) -> Iterator[OutboxRun]:
+        """The stream's runs that have one of these numbers."""
+        runs = takewhile(lambda run: run.first <= last, self._stored.get((to_agent, priority), ()))
+        return (run for run in runs if run.last >= first)
+
+    def first_stored(self, to_agent: int, priority: int) -> int:
+        """The first number of the stream's runs; 0 if it has none."""
+        runs = self._stored.get((to_agent, priority))
+        return next(iter(runs)).first if runs else 0
+
+    def last_stored(self, to_agent: int, priority: int) -> int:
+        """The last number of the stream's runs; 0 if it has none."""
+        runs = self._stored.get((to_agent, priority))
+        return next(reversed(runs)).last if runs else 0
 
     def first_left(self, run: OutboxRun) -> int:
         """The number of the run's first message that is not known to have ended."""
@@ -101,6 +117,10 @@ class AbsenceTracker:
             return False
         patience_s = self._silent_s if reachability is Reachability.SILENT else min(ABSENT_S, self._silent_s)
         return now - self._since.setdefault(agent, now) >= patience_s
+
+    def heard_of(self, agent: int) -> None:
+        """Begin to wait anew, because the agent's node is about to continue its work."""
+        self._since.pop(agent, None)
 
     def keep(self, agents: Iterable[int]) -> None:
         """Forget all other agents: they have no work."""

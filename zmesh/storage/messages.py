@@ -17,6 +17,7 @@ from zlib import crc32
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from zmesh.core.epochs import UNKNOWN, Epochs
 from zmesh.errors import JournalError, check
 from zmesh.model import MessagePriority, MessageType
 from zmesh.storage.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, Schema, Unreadable, keep_damaged
@@ -95,6 +96,34 @@ class StoredRun(Struct):
     payload_checksum: int = 0
     ended_behind: int = 0  # messages that have ended although an earlier one has not
     trace: dict[str, str] | None = None  # the headers of the trace to which its only message belongs
+    epoch: int = UNKNOWN  # of the sender's process that has numbered them
+    oldest: int = 0  # when they are stored: the lowest number of their stream that the sender still has
+    wanted: str = ""  # in the inbox: the capability or the queue to which shared messages were sent
+    node: str = ""  # in the outbox: the node of the agent that was chosen for shared messages
+    origin: str = ""  # the node that sent them, if another one has taken them over
+    earlier_attempts: int = 0  # that its only message has had at other agents
+    is_suspect: bool = False  # a node was lost while it had them
+
+    @property
+    def sender_node(self) -> str:
+        """In the inbox: the node that the handler is told of, and that the policy judges."""
+        return self.origin or self.second_text
+
+    def part(self, first: int, last: int, payloads: list[bytes]) -> StoredRun:
+        """Some messages as a run of their own, with the attempts that the first has had. ``payloads`` are of all."""
+        begin, end = first - self.first, 1 + last - self.first
+        return replace(
+            self,
+            first=first,
+            last=last,
+            senders=self.senders[begin:end],
+            message_id=self.ids()[begin],
+            payloads=payloads[begin:end],
+            payload_bytes=sum(map(len, payloads[begin:end])),
+            attempts={},
+            ended_behind=0,
+            earlier_attempts=self.attempts.get(first, self.earlier_attempts) if first == last else 0,
+        )
 
     def ids(self) -> list[str]:
         if self.first == self.last:
@@ -140,6 +169,7 @@ class RunTable:
     def __init__(self, journal: MessageJournal, table: str) -> None:
         self.journal = journal
         self._table = MessageTable(journal, table)
+        self._epochs = EpochTable(journal, table)
 
     def payloads(self, rows: Iterable[int], done: Done[dict[int, list[bytes]]]) -> None:
         """Read the payloads of rows. Rows missing from the result were deleted, or are damaged and reported."""
@@ -162,21 +192,48 @@ class OutboxTable(RunTable):
     def __init__(self, journal: MessageJournal, wall_ms: int = 0) -> None:
         """All streams continue after ``wall_ms``, the present time.
 
-        If the file was restored from an earlier copy, as with a virtual machine, it does not contain the numbers used
-        since, and receivers would drop new messages with these numbers as duplicates.
+        A file that was restored from an earlier copy does not contain the numbers used since. The time is usually
+        beyond them, so that nothing needs new numbers, and receivers that know no epochs take nothing for a duplicate.
         """
         super().__init__(journal, "outbox")
         # otherwise the clock is wrong, and would use up the numbers
         begin = wall_ms if wall_ms < MAX_NUMBER // 2 else 0
         lasts = journal.run(self._table.streams.read)
+        self._used = lasts  # by key: the last number that a message has got
         self.last_numbers: defaultdict[tuple[int, int], int] = defaultdict(lambda: begin)
         self.last_numbers.update((_OUTBOX_KEY.unpack(key), max(last, begin)) for key, last in lasts.items())
 
     def append(self, runs: Sequence[StoredRun], done: Done[None] | None = None) -> None:
         """Store messages, all or none. In each stream numbers must ascend, also between calls."""
-        streams = self._table.streams
-        rows = [seal(streams.stream_of(_OUTBOX_KEY.pack(run.to_agent, run.priority)), run) for run in runs]
-        self.journal.store(self._table.insert, rows, done)
+        rows = [seal(self._number(run), run) for run in runs]
+        self._epochs.store(self._table.insert, rows, done)
+
+    def renumber(self, runs: Mapping[int, StoredRun], done: Done[None]) -> None:
+        """Move the messages of rows to the numbers that these runs have, all or none. They need no payloads."""
+        for run in runs.values():
+            run.row = self._number(run) << NUMBER_BITS | run.last
+
+        def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
+            for row, run in runs.items():
+                if (old := self._table.undamaged_run(connection, row)) is not None:
+                    new = replace(old, first=run.first, last=run.last, epoch=run.epoch)
+                    self._table.delete(connection, [row])
+                    self._table.insert(connection, [seal(row >> NUMBER_BITS, new)])
+
+        self._epochs.store(move, (), done)
+
+    def _number(self, run: StoredRun) -> int:
+        """Note that a run's numbers are used. Returns the number of its stream."""
+        key = _OUTBOX_KEY.pack(run.to_agent, run.priority)
+        stream = self._table.streams.stream_of(key)
+        self._epochs.note(key, run, self._used.get(key, 0))
+        self._used[key] = run.last
+        return stream
+
+    def remembered(self, to_agent: int, priority: int) -> list[tuple[int, int]]:
+        """The epochs in which this journal has numbered messages of a stream, each with its last number."""
+        key = _OUTBOX_KEY.pack(to_agent, priority)
+        return [(epoch, last) for epoch, _, last in self._epochs.of(key).spans(self._used.get(key, 0))]
 
     def delete(self, runs: Iterable[StoredRun], done: Done[int] | None = None) -> None:
         """Delete runs with the next transaction. ``done`` gets the number of deleted ones."""
@@ -284,8 +341,14 @@ class InboxTable(RunTable):
         streams, rows = self._table.streams, []
         for run in runs:
             check(len(run.journal_id) == JOURNAL_ID_BYTES, "a journal id of 16 bytes")
-            rows.append(seal(streams.stream_of(_INBOX_KEY.pack(run.journal_id, run.to_agent, run.priority)), run))
-        self.journal.store(self._table.insert_next, rows, done)
+            key = _INBOX_KEY.pack(run.journal_id, run.to_agent, run.priority)
+            rows.append(seal(streams.stream_of(key), run))
+            self._epochs.note(key, run, run.follows)
+        self._epochs.store(self._table.insert_next, rows, done)
+
+    def epochs_of(self, journal_id: bytes, to_agent: int, priority: int) -> Epochs:
+        """The epochs of a stream's messages that are stored, or being stored."""
+        return self._epochs.of(_INBOX_KEY.pack(journal_id, to_agent, priority))
 
     def note_attempts(self, attempts: Mapping[int, int], done: Done[None] | None = None) -> None:
         """Store the numbers of attempts, this one included, by the row that each message would have by itself."""
@@ -358,6 +421,8 @@ class InboxTable(RunTable):
             if attempts:
                 rows = {number: run.row_of(number) for number in range(run.first, run.last + 1)}
                 run.attempts = {number: attempts.pop(row) for number, row in rows.items() if row in attempts}
+            if run.earlier_attempts:
+                run.attempts.setdefault(run.first, run.earlier_attempts)
         _FORGET_ATTEMPTS.run(connection, [(row,) for row in attempts])  # of messages that were set aside
         return runs
 
@@ -390,6 +455,7 @@ class InboxTable(RunTable):
         if run is None or number < run.first:
             return  # it was damaged, or is a dead letter already
         # Its sender gives it up now, so a later replay need not ask the sender.
+        run.earlier_attempts, run.is_suspect = 0, False
         alone = seal(row >> NUMBER_BITS, replace(part_of(run, number), is_shared=False))
         connection.execute("DELETE FROM attempts WHERE row = ?", (run.row_of(number),))
         if number == run.last:
@@ -419,7 +485,7 @@ class InboxTable(RunTable):
             run.priority,
             run.first,
             run.senders[0],
-            run.second_text,
+            run.sender_node,
             run.message_type,
             run.message_id,
             run.expires_ms,
@@ -434,6 +500,70 @@ _FORGET_ATTEMPTS: Final = BulkStatement("DELETE FROM attempts WHERE row IN (", "
 
 def _attempts_checksum(row: int, attempts: int) -> int:
     return crc32(b"%d %d" % (row, attempts))
+
+
+# -- the epochs of streams ---------------------------------------------------------------------------------------------
+
+
+class EpochTable:
+    """The ``Epochs`` of a table's streams: a row of ``meta`` for each. Creating this blocks, as it reads them."""
+
+    def __init__(self, journal: MessageJournal, table: str) -> None:
+        self._journal = journal
+        self._prefix = f"epochs:{table}:"
+        self._epochs = journal.run(self._load)
+        self._unsaved: dict[bytes, None] = {}
+        self._to_write: dict[bytes, None] = {}  # those of them whose streams are in the next call of ``store``
+
+    def _load(self, connection: sqlite3.Connection) -> dict[bytes, Epochs]:
+        found = {}
+        query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
+        for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
+            if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
+                found[bytes.fromhex(name.decode().removeprefix(self._prefix))] = Epochs(_epochs_decoder.decode(value))
+            else:
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
+                detail = "the epochs of a stream were damaged, and begin again"
+                self._journal.report_loss(JournalLoss("repaired_stream", detail))
+        return found
+
+    def of(self, key: bytes) -> Epochs:
+        return self._epochs.get(key) or Epochs()
+
+    def note(self, key: bytes, run: StoredRun, after: int) -> None:
+        """Note the epoch of a run that follows the number ``after``. Call ``store`` for the run next."""
+        epochs = self.of(key)
+        if epochs.note(run.epoch, after, run.oldest):
+            self._epochs[key], self._unsaved[key] = epochs, None
+        if key in self._unsaved:
+            self._to_write[key] = None
+
+    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
+        """Store rows, and in the same transaction the epochs that have changed with them."""
+        if rows and not self._to_write:
+            self._journal.store(sink, rows, done)
+            return
+        written = {key: list(self._epochs[key].begun) for key in self._to_write}
+        self._to_write.clear()
+
+        def write(connection: sqlite3.Connection) -> None:
+            sink(connection, rows)
+            for key, begun in written.items():
+                name, value = f"{self._prefix}{key.hex()}", msgpack.encode(begun)
+                row = name, value, crc32(name.encode() + value)
+                connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
+
+        def finish(_: None, error: Exception | None) -> None:
+            for key, begun in written.items():
+                if error is None and begun == self._epochs[key].begun:
+                    self._unsaved.pop(key, None)
+            if done is not None:
+                done(None, error)
+
+        self._journal.submit(write, finish)
+
+
+_epochs_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
 
 
 # -- members of groups, who get missed messages when they return -------------------------------------------------------
@@ -801,15 +931,20 @@ def _stream_checksum(stream: int, key: bytes, last: int) -> int:
 # From version 3 on, the last text of a head may continue after a NUL: with ``SHARED`` if the sender keeps the messages
 # too, and with the group to which they were published. If the type includes ``TRACED``, the head ends with the headers
 # of a trace, and four bytes with their length.
+#
+# From version 4 on, if the type includes ``EXTENDED``, the head ends with a MessagePack array of the fields from
+# ``epoch`` on, and four bytes with its length. A count of -1 in the table ``attempts`` marks a message that has ended.
 
 _FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
 _FOLLOWS: Final = slice(24, 32)  # the bytes of ``follows`` in a head
 _COUNT: Final = struct.Struct("<I")
-SEVERAL, MIXED, TRACED = 0x80, 0x40, 0x20
+SEVERAL, MIXED, TRACED, EXTENDED = 0x80, 0x40, 0x20, 0x10
 _MARKS: Final = "\0"
 SHARED: Final = "\1"
 _payloads_decoder: Final = msgpack.Decoder(list[bytes])
 _trace_decoder: Final = msgpack.Decoder(dict[str, str])
+_extension_decoder: Final = msgpack.Decoder(tuple[int, str, str, str, int, bool])
+_NO_EXTENSION: Final[tuple[int, str, str, str, int, bool]] = (UNKNOWN, "", "", "", 0, False)
 
 
 def number_of(row: int) -> int:
@@ -854,6 +989,11 @@ def seal(stream: int, run: StoredRun) -> Row:
         kind |= TRACED
         trace = msgpack.encode(run.trace)
         trace += _COUNT.pack(len(trace))
+    fields, extension = (run.epoch, run.wanted, run.node, run.origin, run.earlier_attempts, run.is_suspect), b""
+    if fields != _NO_EXTENSION:
+        kind |= EXTENDED
+        extension = msgpack.encode(fields)
+        extension += _COUNT.pack(len(extension))
     body = _FIELDS.pack(
         row,
         run.to_agent,
@@ -867,7 +1007,7 @@ def seal(stream: int, run: StoredRun) -> Row:
         len(payload),
         len(name),
     )
-    body = b"".join((body, several, name, text.encode(), trace))
+    body = b"".join((body, several, name, text.encode(), trace, extension))
     return row, body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little"), payload
 
 
@@ -891,11 +1031,14 @@ def open_head(row: int, head: object) -> StoredRun | None:
     if kind & MIXED:
         senders = list(struct.unpack_from(f"<{count}Q", body, at))
         at += 8 * count
-    trace = None
+    trace, extension = None, _NO_EXTENSION
+    if kind & EXTENDED:
+        body, tail = _split_tail(body)
+        extension = _extension_decoder.decode(tail)
     if kind & TRACED:
-        end = len(body) - _COUNT.size
-        begin = end - _COUNT.unpack_from(body, end)[0]
-        body, trace = body[:begin], _trace_decoder.decode(body[begin:end])
+        body, tail = _split_tail(body)
+        trace = _trace_decoder.decode(tail)
+    epoch, wanted, node, origin, earlier_attempts, is_suspect = extension
     last = number_of(row)
     second_text, _, marks = body[at + length :].decode().partition(_MARKS)
     return StoredRun(
@@ -904,7 +1047,7 @@ def open_head(row: int, head: object) -> StoredRun | None:
         last - count + 1,
         last,
         senders,
-        kind & ~(SEVERAL | MIXED | TRACED),
+        kind & ~(SEVERAL | MIXED | TRACED | EXTENDED),
         body[at : at + length].decode(),
         sent_ms,
         expires_ms,
@@ -917,7 +1060,20 @@ def open_head(row: int, head: object) -> StoredRun | None:
         is_shared=marks.startswith(SHARED),
         payload_checksum=checksum,
         trace=trace,
+        epoch=epoch,
+        wanted=wanted,
+        node=node,
+        origin=origin,
+        earlier_attempts=earlier_attempts,
+        is_suspect=is_suspect,
     )
+
+
+def _split_tail(body: bytes) -> tuple[bytes, bytes]:
+    """Split off the last part of a head, which is followed by its length."""
+    end = len(body) - _COUNT.size
+    begin = end - _COUNT.unpack_from(body, end)[0]
+    return body[:begin], body[begin:end]
 
 
 def open_row(row: int, head: object, payload: object) -> StoredRun | None:
@@ -962,7 +1118,7 @@ def _repair_streams(connection: sqlite3.Connection) -> list[JournalLoss]:
     return [JournalLoss("repaired_stream", detail, repaired)] if repaired else []
 
 
-MESSAGES_FILE: Final = Schema("a journal of messages", _TABLES, _repair_streams, version=3, oldest=1)
+MESSAGES_FILE: Final = Schema("a journal of messages", _TABLES, _repair_streams, version=4, oldest=1)
 
 
 class MessageStorage(Protocol):

@@ -342,7 +342,8 @@ async def test_only_the_sender_says_that_its_messages_were_moved(mesh, speaker, 
     sender, receipts, b, _, _ = await work_at_b(mesh, worker := Worker(pause_s=0.5))
     journal_id = node_of(sender.node.network).durable.outbox.table.journal.journal_id
     last = int(receipts[-1].message_id.rpartition(":")[2], 16)
-    nothing_is_left = PostNote(journal_id, shares=[SharesNote(9, int(zmesh.MessagePriority.NORMAL), last, [])])
+    known = [(int(receipts[-1].message_id[:12], 16), last)]
+    nothing_is_left = PostNote(journal_id, shares=[SharesNote(9, int(zmesh.MessagePriority.NORMAL), last, [], known)])
     await b.call(node_of(b.network).durable.inbox.receive_note, speaker, nothing_is_left)
     await mesh.until(lambda: not held_bytes(b), 3.0)
     assert worker.done == numbers(1 if is_believed else 4)

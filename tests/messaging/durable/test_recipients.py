@@ -239,8 +239,8 @@ async def test_a_member_that_is_stuck_has_little_in_advance_and_others_do_the_re
     assert b.statistics.durable_kept == LEAST_AHEAD
     await member(a, 8, quick, queue=QUEUE)
     await asyncio.sleep(3.0)
-    assert sorted(quick.done, key=int) == numbers(20 - LEAST_AHEAD, LEAST_AHEAD)
-    assert sender.work_of(8, 9) == [0, LEAST_AHEAD]
+    assert sorted(quick.done, key=int) == numbers(19, 1)
+    assert sender.work_of(8, 9) == [0, 1]
 
 
 @directed

@@ -10,10 +10,15 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import astuple
 
 from zmesh.core.durable import (
     COUNTED_AT_START,
+    ENDED,
     RECORD_BYTES,
     RUN_BYTES,
     Cause,
@@ -27,9 +32,11 @@ from zmesh.core.durable import (
     ReceiverEffect,
     StreamKey,
     parts_by_attempts,
+    parts_in,
 )
+from zmesh.core.epochs import UNKNOWN
 from zmesh.core.life import LossCause
-from zmesh.errors import JournalError, PeerLost, ProtocolViolation, Refused
+from zmesh.errors import JournalError, NetworkError, PeerLost, ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.messaging.durable.outbox import CACHED_BYTES, RETRY_S, MeshView, on_clock, read_payloads
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
@@ -37,7 +44,7 @@ from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.process.loop import called_back
-from zmesh.security.access import explain_refused_message
+from zmesh.security.access import NOBODY, explain_refused_message
 from zmesh.security.sealing import purpose_of_message
 from zmesh.storage.messages import (
     DeadLetter,
@@ -56,6 +63,9 @@ from zmesh.wire.data import (
     Kind,
     Post,
     PostNote,
+    PostTerms,
+    SharesNote,
+    SpanNote,
     StreamNote,
     decode_failure,
     encode_post,
@@ -73,6 +83,9 @@ SLOTS: Final = 256  # streams that one agent's handlers may work on at once
 ASK_S: Final = 0.5  # between two questions to a sender about what is still to be done here
 MOST_OUTCOMES: Final = 10_000  # messages that were moved or replayed, and whose outcome is remembered
 SUSPENSION_S: Final = 10.0  # then they are handled without an answer: the sender may be gone for good
+STALLED_S: Final = 1.0  # a job that takes longer holds up those behind it, so other agents may have them
+TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
+NO_TERMS: Final = PostTerms(0, UNKNOWN, 0)
 
 MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``MeshView.may_reach``
 
@@ -82,7 +95,9 @@ def size_of(post: Post) -> int:
     return sum(len(message.payload) + MESSAGE_BYTES for message in post.messages)
 
 
-def runs_of(post: Post, node_id: str, wall_ms: int, may_send: MaySend) -> Iterator[tuple[StoredRun, int]]:
+def runs_of(
+    post: Post, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
+) -> Iterator[tuple[StoredRun, int]]:
     """Divide a Post into runs as they are stored, each with the number before it that the sender still has.
 
     Messages that were sent together differ only in their numbers, senders, ids and payloads. A message that the policy
@@ -92,10 +107,12 @@ def runs_of(post: Post, node_id: str, wall_ms: int, may_send: MaySend) -> Iterat
     before = room = ttl_ms = sender = 0
     is_refused = False
     ids: list[str] = []
-    for message in post.messages:
+    terms, changes = NO_TERMS, {terms.at: terms for terms in post.terms}
+    for at, message in enumerate(post.messages):
         number, after, payload = message.number, message.after, message.payload
         if (
             run is not None
+            and at not in changes
             and after == run.last == number - 1
             and room >= len(payload)
             and message.to_agent == run.to_agent
@@ -111,6 +128,7 @@ def runs_of(post: Post, node_id: str, wall_ms: int, may_send: MaySend) -> Iterat
                 message.from_agent == sender
                 or (
                     run.message_type < SEALED
+                    and not run.origin
                     and (may_send(node_id, message.from_agent, run.to_agent, run.group, False) is False) == is_refused
                 )
             )
@@ -123,7 +141,11 @@ def runs_of(post: Post, node_id: str, wall_ms: int, may_send: MaySend) -> Iterat
                 yield from _with_ids(run, ids, before)
             before, ttl_ms, room, ids = after, message.ttl_ms, RUN_BYTES, []
             is_sealed = message.message_type >= SEALED
-            is_refused = may_send(node_id, message.from_agent, message.to_agent, message.group, is_sealed) is False
+            terms = changes.get(at, terms)
+            origin = terms.origin and (terms.origin if is_own else node_id)  # no peer speaks for another node
+            is_refused = (
+                may_send(origin or node_id, message.from_agent, message.to_agent, message.group, is_sealed) is False
+            )
             run = StoredRun(
                 message.to_agent,
                 message.priority,
@@ -141,6 +163,12 @@ def runs_of(post: Post, node_id: str, wall_ms: int, may_send: MaySend) -> Iterat
                 trace=trace_of(message),
                 group=message.group,
                 is_shared=message.is_shared,
+                epoch=terms.epoch,
+                oldest=terms.oldest,
+                wanted=terms.wanted,
+                earlier_attempts=terms.attempts,
+                is_suspect=terms.is_suspect,
+                origin=origin,
             )
         sender = message.from_agent
         ids.append(message.message_id)
@@ -156,7 +184,7 @@ def _with_ids(run: StoredRun, ids: list[str], before: int) -> Iterator[tuple[Sto
     """
     payloads = run.payloads or []
     run.payload_bytes = sum(map(len, payloads))
-    if len(ids) == 1 or run.has_ids(ids):
+    if len(ids) == 1 or (not run.earlier_attempts and run.has_ids(ids)):
         yield run, before
         return
     for number, message_id in enumerate(ids, run.first):
@@ -190,6 +218,8 @@ class DurableInbox:
         # Seeded: each start draws other numbers, and a simulation that is repeated draws the same.
         chance = random.Random(f"{runtime.node_id} {runtime.incarnation}")
         self.machine = DurableReceiver(chance, attempts)
+        self._attempts = attempts
+        self._has_ended_at_last_attempt = False  # a message has, and its deletion may not be submitted yet
         self._runs: dict[int, StoredRun] = {}  # by row
         self._cached_bytes = 0
         self.held_bytes = 0  # of messages that have not ended, or are being stored
@@ -198,6 +228,8 @@ class DurableInbox:
         self._shared: dict[int, dict[StreamKey, None]] = {}  # streams with messages that their senders keep, by agent
         self._suspended: dict[StreamKey, float] = {}  # streams whose senders are asked what is left, and until when
         self._ask_at = 0.0
+        self.recalled_at: dict[StreamKey, float] = {}  # when senders last asked for streams of shared messages
+        self._taken: dict[StreamKey, int] = {}  # streams whose senders must give new numbers, and from which one on
         self._away: dict[str, None] = {}  # senders that are away
         # By id: the agent that has done a message whose number does not tell that; 0 if another agent got the message.
         self.outcomes: dict[str, int] = {}
@@ -217,10 +249,12 @@ class DurableInbox:
 
     def _restore(self, stored: StoredRun, now: float, wall_ms: int) -> list[InboxRun]:
         self._runs[stored.row] = stored
-        self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first)
         self._notes.senders[stored.journal_id] = stored.second_text
         self._note_shared(stored)
-        return parts_by_attempts(run_of(stored, now, wall_ms), stored.attempts)
+        parts = parts_by_attempts(run_of(stored, now, wall_ms), stored.attempts)
+        stored.ended_behind = sum(part.attempts == ENDED for part in parts)
+        self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_behind)
+        return [part for part in parts if part.attempts != ENDED]
 
     def _note_shared(self, stored: StoredRun) -> None:
         if stored.is_shared:
@@ -230,32 +264,28 @@ class DurableInbox:
     def leave(self) -> None:
         """Give no more messages to handlers."""
         self._is_leaving = True
+        for stored, number, attempt in self._interrupted():
+            self._tell_tried(stored, number, number, attempt - 1)
 
     def flush(self) -> None:
         """Write everything, because the node leaves. Attempts that this has interrupted do not count."""
+        for stored, number, attempt in self._interrupted():
+            self._updates.count(stored, number, attempt - 1)
+        self._updates.flush()
+
+    def _interrupted(self) -> Iterator[tuple[StoredRun, int, int]]:
+        """The messages that mailboxes or handlers have: run, number and the attempt that was counted."""
         for dispatched in self._dispatcher.unfinished():
             for number in range(dispatched.next, dispatched.last + 1):
-                if attempt := dispatched.stored.attempts.get(number):
-                    self._updates.count(dispatched.stored, number, attempt - 1)
-        self._updates.flush()
+                if (attempt := dispatched.stored.attempts.get(number, 0)) > 0:
+                    yield dispatched.stored, number, attempt
 
     # -- storing Posts -------------------------------------------------------------------------------------------------
 
     def receive(self, node_id: str, post: Post, release: Callable[[], None]) -> None:
         """Store a Post, then answer it. ``release`` is called when it is stored, or will not be."""
         self._notes.senders[post.journal_id] = node_id
-        judged: list[tuple[StreamKey, int | None]] = []
-        fresh: list[StoredRun] = []
-        for stored, after in runs_of(post, node_id, self._runtime.wall_ms(), self._mesh.may_reach):
-            stream = StreamKey(post.journal_id, stored.to_agent, stored.priority)
-            stored.follows = self.machine.accepted(stream)
-            new = self.machine.first_new(stream, stored.first, stored.last, after)
-            judged.append((stream, new))
-            if new is not None:
-                self._runtime.statistics.durable_duplicates += new - stored.first
-                stored.drop_before(new)
-                if new <= stored.last:
-                    fresh.append(stored)
+        judged, fresh = self._judge(node_id, post)
         size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
         self.held_bytes += size
 
@@ -283,11 +313,58 @@ class DurableInbox:
         except JournalError as error:  # it is closed, or has had too many streams
             done(None, error)
 
+    def _judge(self, node_id: str, post: Post) -> tuple[list[tuple[StreamKey, int | None]], list[StoredRun]]:
+        """The results of ``first_new`` that are to be answered, and the messages that are new."""
+        judged: list[tuple[StreamKey, int | None]] = []
+        fresh: list[StoredRun] = []
+        is_own = node_id == self._runtime.node_id
+        for stored, after in runs_of(post, node_id, self._runtime.wall_ms(), self._mesh.may_reach, is_own=is_own):
+            stream = StreamKey(post.journal_id, stored.to_agent, stored.priority)
+            stored.follows = self.machine.accepted(stream)
+            if (self._taken or stored.first <= stored.follows) and self._are_numbers_taken(stream, stored, after):
+                continue
+            new = self.machine.first_new(stream, stored.first, stored.last, after)
+            if new is not None and new > stored.last and self._is_of_earlier_epoch(stream, stored, post):
+                self._notes.had(stream, min(stored.last, self.machine.last(stream)))
+            else:
+                judged.append((stream, new))
+            if new is not None:
+                if stored.is_shared and new > stored.first:
+                    self._tell_ended(stream)
+                self._runtime.statistics.durable_duplicates += new - stored.first
+                stored.drop_before(new)
+                if new <= stored.last:
+                    fresh.append(stored)
+        return judged, fresh
+
+    def _are_numbers_taken(self, stream: StreamKey, stored: StoredRun, after: int) -> bool:
+        """Whether a run must wait for new numbers, because its sender has forgotten that it has used these."""
+        if after >= self._taken.get(stream, after + 1):
+            return True  # it follows such a run
+        self._taken.pop(stream, None)
+        last = stored.follows
+        if stored.first > last or not self.table.epochs_of(*stream).has_others(
+            stored.epoch, stored.first, min(stored.last, last)
+        ):
+            return False
+        self._taken[stream] = stored.first
+        self._notes.taken(stream, stored.epoch, stored.first, last)
+        return True
+
+    def _is_of_earlier_epoch(self, stream: StreamKey, stored: StoredRun, post: Post) -> bool:
+        """Whether a duplicate is from an earlier process of its sender, who may have forgotten what came after it."""
+        return post.epoch not in (UNKNOWN, stored.epoch) and stored.epoch in (
+            UNKNOWN,
+            self.table.epochs_of(*stream).at(stored.last),
+        )
+
     def _stored(self, judged: list[tuple[StreamKey, int | None]], fresh: list[StoredRun]) -> None:
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         for stored in fresh:
             self._runs[stored.row] = stored
             self._note_shared(stored)
+            if stored.earlier_attempts:
+                stored.attempts[stored.first] = stored.earlier_attempts
             self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
             if self._cached_bytes + stored.payload_bytes <= CACHED_BYTES:
                 self._cached_bytes += stored.payload_bytes
@@ -346,14 +423,102 @@ class DurableInbox:
         for share in note.shares:
             stream = StreamKey(note.journal_id, share.to_agent, share.priority)
             self._suspended.pop(stream, None)
-            self._do(self.machine.share(now, stream, share.last, share.left, self._is_shared))
+            self._do(self.machine.share(now, stream, share.last, share.left, partial(self._is_known, share)))
         for each in note.asked:
             stream = StreamKey(note.journal_id, each.to_agent, each.priority)
-            self._notes.kept(Kept(stream, self.machine.last(stream)))
+            if (last := self.machine.last(stream)) < each.last:  # this journal is older than the one that had them
+                self._notes.kept(Kept(stream, last))
             self._tell_ended(stream)
+        for each in note.recalled:
+            self._answer_recall(now, StreamKey(note.journal_id, each.to_agent, each.priority))
 
-    def _is_shared(self, run: InboxRun) -> bool:
-        return self._runs[run.row].is_shared
+    def _is_known(self, share: SharesNote, run: InboxRun) -> bool:
+        """Whether the sender speaks of a run. If its disk was set back, it has not moved the run, but forgotten it."""
+        epoch = self._runs[run.row].epoch
+        return run.is_shared and (
+            epoch == UNKNOWN or any(known == epoch and run.last <= last for known, last in share.known)
+        )
+
+    def _answer_recall(self, now: float, stream: StreamKey) -> None:
+        """Tell a sender what is gone and what was tried, and release the jobs that a long one holds up."""
+        unended = self.machine.unended_runs(stream)
+        if unended:
+            self.recalled_at[stream] = now
+        here = [(run.first, run.last) for run in unended]
+        here += [(number, number) for (_, number), key in self._unsaved_dead_letters.items() if key == stream]
+        here.sort()
+        for epoch, first, last in self.table.epochs_of(*stream).spans(self.machine.last(stream)):
+            for begin, end, is_here in parts_in(first, last, here):
+                if not is_here:
+                    self._notes.gone(stream, epoch, begin, end)
+        for run in unended:
+            stored = self._runs[run.row]
+            if (attempts := stored.attempts.get(run.first, 0)) > 0:
+                self._tell_tried(stored, run.first, run.first, attempts)
+        if self.machine.is_served(stream.to_agent) and (last := self.release(now, stream)) is not None:
+            self._suspend([stream])
+            self._notes.released(stream, last)
+
+    def release(self, now: float, stream: StreamKey) -> int | None:
+        """Suspend a stream that makes no progress. Returns the number behind which no message has begun."""
+        if stream in self._suspended or self._is_leaving:
+            return None
+        dispatched = self._dispatcher.stalled(now, stream)
+        if dispatched is None:
+            busy = self.machine.blocked_after(now, stream, STALLED_S / 2)
+            return busy if busy is not None and self.machine.suspend(now, stream, SUSPENSION_S) else None
+        self.machine.suspend(now, stream, SUSPENSION_S)
+        stored, last = dispatched.stored, dispatched.next - (not dispatched.is_busy)
+        for number in range(last + 1, dispatched.last + 1):
+            if (attempt := stored.attempts.get(number, 0)) > 0:  # counted in advance
+                self._updates.count(stored, number, attempt - 1)
+                self._tell_tried(stored, number, number, attempt - 1)
+        self.machine.shorten(dispatched.run, last)
+        self._dispatcher.shorten(dispatched, last)
+        return last
+
+    def _tell_tried(self, stored: StoredRun, first: int, last: int, attempts: int) -> None:
+        """Report attempts to the sender of shared messages. It passes them on if this node is lost."""
+        if stored.is_shared:
+            stream = StreamKey(stored.journal_id, stored.to_agent, stored.priority)
+            self._notes.tried(stream, stored.epoch, first, last, attempts)
+
+    # -- jobs that this node takes over from their senders (``takeover.py``) -------------------------------------------
+
+    def shared_streams(self) -> dict[StreamKey, str]:
+        """The streams with shared messages, each with its sender's node. Those that have none left are forgotten."""
+        found = {}
+        for agent_id, streams in list(self._shared.items()):
+            for stream in list(streams):
+                if self.machine.last_ended(stream) < self.machine.last(stream):
+                    found[stream] = self._notes.senders[stream.journal_id]
+                else:
+                    del streams[stream]
+                    self.recalled_at.pop(stream, None)
+            if not streams:
+                del self._shared[agent_id]
+        return found
+
+    def ask(self, stream: StreamKey) -> None:
+        """Ask the sender of a stream which messages it has given to other agents."""
+        self._suspend([stream])
+
+    def stored_of(self, run: InboxRun) -> StoredRun:
+        return self._runs[run.row]
+
+    def all_stored(self) -> Iterable[StoredRun]:
+        return self._runs.values()
+
+    async def copy_of(self, run: InboxRun) -> StoredRun | None:
+        """The messages of a run with their payloads; None if they are damaged, or have ended meanwhile."""
+        stored = self._runs.get(run.row)
+        if stored is None or not await self._load(run, stored) or stored.payloads is None or run.first < stored.first:
+            return None
+        return stored.part(run.first, run.last, stored.payloads)
+
+    def give_away(self, stream: StreamKey, runs: Iterable[InboxRun]) -> None:
+        """Delete runs that are in this node's outbox now, and continue their stream."""
+        self._do(self.machine.give_away(self._runtime.clock(), stream, frozenset(runs)))
 
     # -- giving messages to handlers -----------------------------------------------------------------------------------
 
@@ -369,9 +534,9 @@ class DurableInbox:
                 self._do(self.machine.failed(now, run, dispatched.error))
         elif not dispatched.is_over and dispatched.next > dispatched.counted:
             dispatched.counted = dispatched.next
-            self._updates.count(
-                dispatched.stored, dispatched.next, dispatched.attempt if dispatched.next == run.first else 1
-            )
+            attempt = dispatched.attempt if dispatched.next == run.first else 1
+            self._updates.count(dispatched.stored, dispatched.next, attempt)
+            self._tell_tried(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
     def _do(self, effects: Iterable[ReceiverEffect]) -> None:
         for effect in effects:
@@ -382,8 +547,6 @@ class DurableInbox:
                 self._delete(effect)
             elif isinstance(effect, Kept):
                 self._notes.kept(effect)
-                if effect.stream in self._shared.get(effect.stream.to_agent, ()):
-                    self._tell_ended(effect.stream)
             elif isinstance(effect, Gap):
                 self._notes.gap(effect)
             else:
@@ -393,7 +556,7 @@ class DurableInbox:
         for run in effect.runs:
             if effect.cause is Cause.HANDLED:
                 self._runtime.statistics.durable_handled += 1 + run.last - run.first
-                self._notes.handled(run, effect.cause.value, "")
+                self._tell_outcome(run, effect.cause.value, "")
                 if self._has_moved(self._runs[run.row]):
                     self.note_outcome(self._ids_of(run), run.stream.to_agent)
             elif effect.cause is Cause.MOVED:
@@ -402,12 +565,15 @@ class DurableInbox:
                 self._lose(run, effect.cause)
             self._end(run)
 
+    def _tell_outcome(self, run: InboxRun, outcome: str, error: str) -> None:
+        self._notes.handled(run, outcome, error, self._runs[run.row].epoch)
+
     def _has_moved(self, stored: StoredRun) -> bool:
-        """Whether messages were sent to another agent first, whose stream their ids name, or were replayed."""
+        """Whether messages had other numbers first, which their ids name, or were replayed."""
         if stored.message_id in self.outcomes:
             return True
         own = f":{stored.to_agent:x}:{stored.priority}:{stored.first:x}"
-        return stored.is_shared and not stored.message_id.endswith(own)
+        return not stored.message_id.endswith(own)
 
     def note_outcome(self, ids: Iterable[str], done_by: int) -> None:
         """Remember which agent has done messages; 0 if another agent has them now."""
@@ -431,10 +597,14 @@ class DurableInbox:
     def _permitted(self, run: InboxRun) -> tuple[InboxRun, bool | None]:
         """The first messages of a run for which the policy decides the same, and that decision."""
         stored = self._runs[run.row]
+        if stored.origin:  # its senders are agents of a node that is away, and no node may use another's agent ids
+            stored.senders = [
+                sender if self._mesh.home_of(sender) in (None, stored.origin) else NOBODY for sender in stored.senders
+            ]
         senders = stored.senders[run.first - stored.first : 1 + run.last - stored.first]
-        is_sealed = stored.message_type >= SEALED
+        node_id, is_sealed = stored.sender_node, stored.message_type >= SEALED
         may_send = {
-            sender: self._mesh.may_reach(stored.second_text, sender, stored.to_agent, stored.group, is_sealed)
+            sender: self._mesh.may_reach(node_id, sender, stored.to_agent, stored.group, is_sealed)
             for sender in dict.fromkeys(senders)
         }
         first = may_send[senders[0]]
@@ -450,10 +620,10 @@ class DurableInbox:
             if cause is Cause.REFUSED or may_send is False:
                 text = explain_refused_message(self._runs[run.row].second_text, run.stream.to_agent)
                 self._note_lost(LossCause.REFUSED, part, text)
-                self._notes.handled(part, LossCause.REFUSED, text)
+                self._tell_outcome(part, LossCause.REFUSED, text)
             else:
                 self._note_lost(LossCause.EXPIRED, part, "its ttl ran out before it was handled")
-                self._notes.handled(part, Cause.EXPIRED.value, "")
+                self._tell_outcome(part, Cause.EXPIRED.value, "")
             run = run._replace(first=part.last + 1)
 
     def _not_admitted(self, run: InboxRun, part: InboxRun, may_send: bool | None) -> None:
@@ -476,8 +646,14 @@ class DurableInbox:
 
     async def _count_and_deliver(self, effect: DeliverRun, counted: InboxRun, stored: StoredRun) -> None:
         run = effect.run
+        if self._has_ended_at_last_attempt:
+            await self._updates.written()  # else that message would be a dead letter if this one kills the process
+            self._has_ended_at_last_attempt = False
+        self._tell_tried(stored, counted.first, counted.last, effect.attempt)
         counting = self._updates.count_first(stored, counted, effect.attempt)
         _, is_there = await asyncio.gather(counting, self._load(run, stored))
+        if effect.must_count_first and stored.is_shared and self._mesh.is_there(stored.second_text):
+            await self._notes.heard_by(stored.second_text)
         part, may_send = self._permitted(counted)
         if not may_send:  # the policy has changed meanwhile
             self._not_admitted(run, part, may_send)
@@ -503,7 +679,7 @@ class DurableInbox:
     def _drop(self, run: InboxRun, cause: LossCause, text: str) -> None:
         """Report the messages of a run as lost, because they cannot be given to a handler."""
         self._note_lost(cause, run, text)
-        self._notes.handled(run, cause, text)
+        self._tell_outcome(run, cause, text)
         self._end(run)
         self._do(self.machine.lost(self._runtime.clock(), run))
 
@@ -535,7 +711,7 @@ class DurableInbox:
         run = effect.run
         stored, (message_id,) = self._runs[run.row], self._ids_of(run)
         self._note_lost(LossCause.DEAD_LETTER, run, effect.error)
-        self._notes.handled(run, "handler_error", effect.error)
+        self._tell_outcome(run, "handler_error", effect.error)
         reason = (
             f"message {message_id} to agent {stored.to_agent} is a dead letter ({effect.error[:200]!r}): "
             "'zmesh dead-letters list' and network.dead_letters() list them; replay or purge them"
@@ -563,6 +739,8 @@ class DurableInbox:
     def _end(self, run: InboxRun, failure: FailedAttempts | None = None) -> None:
         """Remove messages that have ended. With a ``failure``, this one message becomes a dead letter."""
         stored = self._runs[run.row]
+        if failure is None and stored.attempts.get(run.first, 0) >= self._attempts:
+            self._has_ended_at_last_attempt = True
         is_over = stored.end(run.first, run.last)
         self.held_bytes -= MESSAGE_BYTES * (1 + run.last - run.first)
         if is_over:
@@ -625,19 +803,27 @@ class DurableInbox:
                 return stored.to_agent, stored.attempts.get(stored.first + ids.index(message_id), 0)
         return None
 
-    def last_numbers(self, journal: str, to_agent: int, priority: int) -> tuple[int, int]:
-        """The last stored number of a stream, at this process's start and now. ``journal`` begins the journal's id."""
+    def last_numbers(self, prefix: str, to_agent: int, priority: int, number: int) -> tuple[int, int]:
+        """The last stored number of a message's stream, at this process's start and now.
+
+        ``prefix`` is the first part of its id: its epoch, or with earlier versions the beginning of its journal's id.
+        """
         began = self.table.last_numbers
         for journal_id in dict.fromkeys((*self._notes.senders, *(key[0] for key in began))):
             key = StreamKey(journal_id, to_agent, priority)
-            if journal_id.hex().startswith(journal) and self.machine.accepted(key):
-                return began.get(key, 0), self.machine.answers([(key, 0)])[0].last
+            epoch = self.table.epochs_of(*key).at(number)
+            if self.machine.accepted(key) and prefix in (journal_id[:6].hex(), f"{epoch:012x}"):
+                return began.get(key, 0), self.machine.last(key)
         return 0, 0
 
 
 def run_of(stored: StoredRun, now: float, wall_ms: int) -> InboxRun:
     stream = StreamKey(stored.journal_id, stored.to_agent, stored.priority)
-    return InboxRun(stream, stored.first, stored.last, stored.row, on_clock(stored.expires_ms, now, wall_ms))
+    expires_at = on_clock(stored.expires_ms, now, wall_ms)
+    attempts = stored.attempts.get(stored.first, 0) if stored.first == stored.last else 0
+    return InboxRun(
+        stream, stored.first, stored.last, stored.row, expires_at, attempts, stored.is_shared, stored.is_suspect
+    )
 
 
 # -- attempts and ends, written to the journal after the fact ----------------------------------------------------------
@@ -689,10 +875,14 @@ class InboxUpdates:
         count = 1 + run.last - run.first
         self.uncommitted += count
         self._ended.count += count
-        for number in [number for number in stored.attempts if run.first <= number <= run.last]:
-            del stored.attempts[number]
-            self._attempts.pop(stored.row_of(number), None)
-            self._ended.counted.append(stored.row_of(number))
+        if not is_over and run.first > stored.first:  # their row stays, and the next process must skip them
+            for number in range(run.first, run.last + 1):
+                self.count(stored, number, ENDED)
+        else:
+            for number in [number for number in stored.attempts if is_over or run.first <= number <= run.last]:
+                del stored.attempts[number]
+                self._attempts.pop(stored.row_of(number), None)
+                self._ended.counted.append(stored.row_of(number))
         if failure is not None:
             self._ended.new_dead_letters.append(NewDeadLetter(stored.row, run.first, failure))
         if not is_over:
@@ -789,6 +979,7 @@ class DispatchedRun:
 
     __slots__ = (
         "attempt",
+        "began_at",
         "counted",
         "error",
         "is_busy",
@@ -815,6 +1006,7 @@ class DispatchedRun:
         self.error: str | None = None  # what the handler raised at ``next``
         self.is_busy = False  # the handler works on ``next``
         self.origin: Origin | None = None  # of its messages
+        self.began_at = 0.0  # when the mailbox got the run, or the handler began with ``next``
         self.seen_at = 0.0  # when it began with ``next``, or last showed a sign of work
         self.is_over = False  # the handler gets no more of it
 
@@ -829,7 +1021,8 @@ class DispatchedRun:
                 return
             if run.expires_at is not None and at > skipped and run.expires_at <= clock():
                 return
-            self.is_busy, self.seen_at = True, clock()
+            self.is_busy = True
+            self.began_at = self.seen_at = clock()
             yield ReceivedMessage(
                 senders[at],
                 stored.to_agent,
@@ -886,14 +1079,14 @@ class InboxDispatcher:
             return
         token, self._next = self._next, self._next + 1
         self._given[token] = dispatched
-        origin = self._origins.get((stored.second_text, stored.group))
+        origin = self._origins.get((stored.sender_node, stored.group))
         if origin is None:
             if len(self._origins) >= MAX_ORIGINS:
                 self._origins.clear()  # most are probably names of groups
-            origin = self._origins[stored.second_text, stored.group] = Origin(
-                stored.second_text, "", stored.group or None, on_progress=self._seen
+            origin = self._origins[stored.sender_node, stored.group] = Origin(
+                stored.sender_node, "", stored.group or None, on_progress=self._seen
             )
-        dispatched.origin = origin
+        dispatched.origin, dispatched.began_at = origin, self._runtime.clock()
         messages = dispatched.messages(origin, token, self._runtime.clock)
         # At least one: the messages behind it follow only if the handler returns from it at once.
         answers_to: Any = self
@@ -903,6 +1096,20 @@ class InboxDispatcher:
     def unfinished(self) -> list[DispatchedRun]:
         """The messages that mailboxes or handlers have."""
         return [dispatched for dispatched in self._given.values() if dispatched.error is None]
+
+    def stalled(self, now: float, stream: StreamKey) -> DispatchedRun | None:
+        """The run of a stream, if its handler has had one message for ``STALLED_S``, or has not begun for so long."""
+        for token, dispatched in self._given.items():
+            if dispatched.run.stream == stream and token not in self._moved:
+                return dispatched if now - dispatched.began_at >= STALLED_S else None
+        return None
+
+    def shorten(self, dispatched: DispatchedRun, last: int) -> None:
+        """Give the handler no message after ``last``."""
+        dispatched.run, dispatched.last = dispatched.run._replace(last=last), last
+        if last < dispatched.next:
+            dispatched.is_over = True
+            self._given = {token: each for token, each in self._given.items() if each is not dispatched}
 
     def append_reply(self, route: Route, correlation: int, payload: bytes) -> None:
         """Process an answer: a handler has returned or raised, or an iterating agent has replied."""
@@ -926,7 +1133,11 @@ class InboxDispatcher:
             dispatched.seen_at = self._runtime.clock()
 
     def handle_timeout(self, now: float) -> None:
-        """Stop the handlers that have been silent for too long. Agents that iterate may take any time."""
+        """Stop the handlers that have been silent for too long.
+
+        The task of an agent that iterates is not cancelled. Its attempt fails all the same, as does that of a handler
+        which ignores its cancellation.
+        """
         if now < self._look_at:
             return
         self._look_at = now + min(self._silence_s / LOOKS, LOOK_S)
@@ -936,7 +1147,7 @@ class InboxDispatcher:
                 continue
             text = f"its handler showed no sign of work for {self._silence_s:g} s: let it await message.progress()"
             self._mailboxes.handlers.stop(dispatched.origin, token, text)
-            if silent_s > self._silence_s + CANCEL_PATIENCE_S:  # it ignores its cancellation
+            if silent_s > self._silence_s + CANCEL_PATIENCE_S:
                 dispatched.error, dispatched.is_busy = text, False
                 self._moved[token] = dispatched
                 self._schedule()
@@ -1005,18 +1216,42 @@ class PostNotes:
         self._note(stream.journal_id)
         self._ended[stream] = last
 
-    def handled(self, run: InboxRun, outcome: str, error: str) -> None:
+    def had(self, stream: StreamKey, last: int) -> None:
+        self._note(stream.journal_id).had.append(StreamNote(stream.to_agent, stream.priority, last))
+
+    def released(self, stream: StreamKey, last: int) -> None:
+        self._note(stream.journal_id).released.append(StreamNote(stream.to_agent, stream.priority, last))
+
+    def taken(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
+        self._note(stream.journal_id).taken.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
+
+    def gone(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
+        self._note(stream.journal_id).gone.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
+
+    def tried(self, stream: StreamKey, epoch: int, first: int, last: int, attempts: int) -> None:
+        span = SpanNote(stream.to_agent, stream.priority, epoch, first, last, attempts)
+        self._note(stream.journal_id).tried.append(span)
+
+    def handled(self, run: InboxRun, outcome: str, error: str, epoch: int) -> None:
         """Report the outcome of messages."""
         key, handled = run.stream, self._note(run.stream.journal_id).handled
         for number in range(run.first, run.last + 1):
-            handled.append(HandledNote(key.to_agent, key.priority, number, outcome, error[:MAX_ERROR_CHARS]))
+            handled.append(HandledNote(key.to_agent, key.priority, number, outcome, error[:MAX_ERROR_CHARS], epoch))
+
+    async def heard_by(self, node_id: str) -> None:
+        """Wait until a node has the notes of earlier turns of the loop, for at most ``TELLING_S``."""
+        if node_id != self._runtime.node_id:
+            link = self._link_to(node_id)
+            with suppress(TimeoutError, NetworkError):
+                async with asyncio.timeout(TELLING_S):
+                    await link.acknowledged(link.next_record - 1)
 
     def _note(self, journal_id: bytes) -> PostNote:
         note = self._open.get(journal_id)
         if note is None:
             if not self._open:
                 self._runtime.loop.call_soon(self._send_all)
-            note = self._open[journal_id] = PostNote(journal_id, [], [], [], [])
+            note = self._open[journal_id] = PostNote(journal_id)
         return note
 
     def _send_all(self) -> None:
@@ -1053,16 +1288,8 @@ async def _send_large(route: Route, payload: bytes) -> None:
 
 def _parts(note: PostNote) -> list[PostNote]:
     """The note, in several parts if it would exceed ``MAX_POSTED``."""
-    most = max(len(note.kept), len(note.gaps), len(note.handled), len(note.ended))
+    journal_id, *lists = astuple(note)
+    most = max(map(len, lists))
     if most <= MAX_POSTED:
         return [note]
-    return [
-        PostNote(
-            note.journal_id,
-            note.kept[at : at + MAX_POSTED],
-            note.gaps[at : at + MAX_POSTED],
-            note.handled[at : at + MAX_POSTED],
-            note.ended[at : at + MAX_POSTED],
-        )
-        for at in range(0, most, MAX_POSTED)
-    ]
+    return [PostNote(journal_id, *(each[at : at + MAX_POSTED] for each in lists)) for at in range(0, most, MAX_POSTED)]

@@ -22,7 +22,8 @@ from zmesh.messaging.arguments import check_agent_id, check_destination, check_t
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.inbox import DurableInbox, PostNotes, size_of
-from zmesh.messaging.durable.outbox import DurableOutbox, MeshView, resent_run, text_of
+from zmesh.messaging.durable.outbox import DurableOutbox, MeshView, new_epoch, resent_run, text_of
+from zmesh.messaging.durable.takeover import JobTakeover, WaitingMessages
 from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.message_reports import is_durable_id, report_with
 from zmesh.messaging.outbox import Outbox
@@ -55,6 +56,7 @@ from zmesh.wire.data import (
 
 INBOX_FULL: Final = "the waiting messages have reached durable_inbox_limit_bytes"
 RETRY_S: Final = 5.0  # between two attempts to open the journal
+FULL_S: Final = 5.0  # an inbox counts as full for so long after a Post had to wait: a busy one fills again at once
 
 
 class Copy(NamedTuple):
@@ -101,12 +103,14 @@ class DurableMessages:
         self._journal: MessageJournal | None = None
         self.outbox: DurableOutbox | None = None
         self.inbox: DurableInbox | None = None
+        self._reviews: tuple[JobTakeover, WaitingMessages] | tuple[()] = ()
         self._notes = PostNotes(runtime, link_to, self._receive_own_note)
         self._obstacle = ""  # why the journal cannot be opened for what has come
         self._opening = asyncio.Lock()
         self._is_closed = False
         self._agents: dict[int, None] = {}  # of this node
         self._pending = PendingPosts()
+        self._full_at = 0.0  # when a Post last found the inbox full
         self._is_taking_pending = False  # in the next turn of the loop
         plane.dispatcher.register(self.receive, Kind.POST, Kind.POST_NOTE)
         plane.message_reports.sources.append(self.report_of)
@@ -121,8 +125,8 @@ class DurableMessages:
                 await self._open()
             except JournalError as error:
                 reason = f"{error}; until then its messages wait"
-                self._incidents.report(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
-                self._runtime.tasks.spawn(self.keep_opening())
+                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
+                self._runtime.tasks.keep("opening the journal", self.keep_opening)
 
     async def keep_opening(self) -> None:
         """Try to open the journal until that succeeds, because another process may hold the file for now.
@@ -146,6 +150,11 @@ class DurableMessages:
                 )
             self._journal, outbox, inbox = await asyncio.to_thread(self._read, self._storage)
             self.outbox, self.inbox = outbox, inbox
+        self._reviews = (
+            JobTakeover(self._runtime, self._mesh(), inbox, outbox),
+            WaitingMessages(self._incidents, inbox, outbox),
+        )
+        self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
         inbox.start()
         for agent_id in self._agents:
             inbox.serve(agent_id, is_there=True)
@@ -299,6 +308,10 @@ class DurableMessages:
         if self.outbox is not None and self.inbox is not None and not self._is_closed:
             self.outbox.handle_timeout(now)
             self.inbox.handle_timeout(now)
+            if not self._pending and now >= self._full_at + FULL_S:
+                self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
+            for review in self._reviews:
+                review.handle_timeout(now)
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
@@ -332,9 +345,9 @@ class DurableMessages:
             self._receive_note(node_id, note)
 
     def _receive_own_note(self, note: PostNote) -> None:
-        """Pass a note between the outbox and the inbox of this node. Only the outbox sends ``shares``."""
+        """Pass a note between the outbox and the inbox of this node. The outbox sends ``shares`` and ``recalled``."""
         if self.outbox is not None and self.inbox is not None:
-            (self.inbox if note.shares else self.outbox).receive_note(self._runtime.node_id, note)
+            (self.inbox if note.shares or note.recalled else self.outbox).receive_note(self._runtime.node_id, note)
 
     def _receive_own_post(self, post: Post) -> None:
         self._receive_post(PendingPost(self._runtime.node_id, post, lambda: None, None))  # it holds no credit
@@ -350,9 +363,10 @@ class DurableMessages:
                 "(durable_inbox_limit_bytes), and more wait at their senders: let the agents handle them, or raise the "
                 "limit"
             )
-            self._incidents.report(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
+            self._full_at = self._runtime.clock()
+            self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
         elif len(self._pending) == 1:
-            self._runtime.tasks.spawn(self._open_for_pending())
+            self._runtime.tasks.keep("opening the journal", self._open_for_pending)
 
     def has_room(self, post: Post) -> bool:
         """Whether the inbox has room for a Post. An empty one accepts any Post, whatever the limit is."""
@@ -378,7 +392,7 @@ class DurableMessages:
             except JournalError as error:
                 self._obstacle = str(error)
                 reason = f"durable messages cannot be stored: {error}"
-                self._incidents.report(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
+                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 await asyncio.sleep(RETRY_S)
 
     # -- dead letters --------------------------------------------------------------------------------------------------
@@ -464,12 +478,12 @@ class DurableMessages:
             return _done_or_given_away(done_by)
         if loss is not None:
             return None
-        journal, *numbers = message_id.split(":")
+        prefix, *numbers = message_id.split(":")
         try:
             to_agent, priority, number = (int(text, 16) for text in numbers)
         except ValueError:
             return None
-        began, last = inbox.last_numbers(journal, to_agent, priority)
+        began, last = inbox.last_numbers(prefix, to_agent, priority, number)
         if not 0 < number <= last:
             return None
         if number > began and not ledger.may_have_forgotten("", 0):
@@ -613,8 +627,9 @@ class StoredDeadLetters:
         wall_ms, _ = message_sources.get()
         outbox = OutboxTable(self._journal, wall_ms())
         runs = [resent_run(letter, to, wall_ms()) for letter in found]
+        epoch = new_epoch()
         for run in runs:
-            stream = to, run.priority
+            stream, run.epoch = (to, run.priority), epoch
             run.first = run.last = outbox.last_numbers[stream] = outbox.last_numbers[stream] + 1
         wait_for(lambda done: outbox.append(runs, done))
         self._delete(wanted)

@@ -8,19 +8,18 @@ the links. The receiving node answers with notes: what it keeps, and what was ha
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice, repeat
 from typing import Any, Final, Protocol
-from weakref import ref
 
 import msgspec
 from msgspec import Struct
 
 from zmesh.core.durable import (
+    ENDED,
     RECORD_BYTES,
     RUN_BYTES,
     Cause,
@@ -30,24 +29,32 @@ from zmesh.core.durable import (
     SenderEffect,
     SendPost,
 )
+from zmesh.core.epochs import UNKNOWN
 from zmesh.core.life import LossCause
 from zmesh.core.shared_work import AbsenceTracker, Reachability, SharedWork, ranges_of
-from zmesh.errors import JournalError, MessageFailed, NetworkError, PeerLost, UsageError
-from zmesh.messaging.delivery_status import Receipt, message_failure
+from zmesh.errors import JournalError, NetworkError, PeerLost, ProtocolViolation, UsageError
+from zmesh.incidents import IncidentKind
+from zmesh.messaging.delivery_status import Receipt
+from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
 from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.routing import KEYED
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import Capability, MessageState
+from zmesh.model import Capability, MessageState, message_sources
 from zmesh.process.loop import called_back
-from zmesh.storage.messages import MessageJournal, OutboxTable, RunTable, StoredRun
+from zmesh.storage.journal import Done
+from zmesh.storage.messages import MAX_NUMBER, MessageJournal, OutboxTable, RunTable, StoredRun
 from zmesh.wire.data import (
     MAX_POSTED,
+    MAX_WANTED_CHARS,
     SEALED,
     HandledNote,
     Kind,
     Post,
     PostedMessage,
     PostNote,
+    PostTerms,
     SharesNote,
+    SpanNote,
     StreamNote,
     TracedMessage,
     encode_post,
@@ -57,7 +64,6 @@ from zmesh.wire.limits import INLINE_BYTES
 CACHED_BYTES: Final = 16 * 1024 * 1024  # payloads kept in memory; others are read from the journal when they are needed
 MOVED_AT_ONCE: Final = 16  # runs that are moved to another agent, of up to 1 MiB each
 RETRY_S: Final = 1.0  # between two attempts to use a disk that fails
-SPARE: Final = 4096  # runs without receipts, or agents without messages, that may collect before they are removed
 
 LOOK_S: Final = 0.5  # between two checks of who is away
 # A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait
@@ -67,6 +73,8 @@ TOGETHER: Final = 8  # messages to a queue that share a run at most, because a r
 MAX_MOVED_AWAY: Final = 10_000  # streams
 MOVED_TO_IDLE: Final = 10_000  # messages, at each check
 ASK_S: Final = 5.0  # between two questions to a node about its progress
+MOVED_AT_LEAST: Final = 64  # of the messages behind a long job; of more, half stay, because it may end soon
+MOST_TAKEN: Final = MAX_NUMBER - (1 << 40)  # a node that claims a higher number would leave a stream too few
 
 
 class GroupQueue(Struct, frozen=True, tag="queue"):
@@ -96,6 +104,17 @@ def wanted_of(text: str) -> AnyOf:
     return wanted
 
 
+def may_overtake(text: str) -> bool:
+    """Whether messages to a result of ``text_of`` may leave an agent that is there. A key binds them to it."""
+    wanted = wanted_of(text)
+    return isinstance(wanted, GroupQueue) or wanted.choice not in KEYED
+
+
+def new_epoch() -> int:
+    """48 random bits, which begin the ids of this process's messages."""
+    return int(message_sources.get()[1]()[-12:], 16) or 1
+
+
 class MeshView(Protocol):
     """What durable messages need to know of the mesh."""
 
@@ -107,6 +126,9 @@ class MeshView(Protocol):
 
     def stand_in(self, wanted: AnyOf, from_agent: int) -> int | None:
         """An agent that may take a message to ``wanted``; None if none is present."""
+
+    def workers(self, wanted: AnyOf, from_agent: int) -> list[int]:
+        """All agents that are present, and may take a message to ``wanted``."""
 
     def is_there(self, node_id: str) -> bool:
         """Whether a node is up, as far as this one knows."""
@@ -121,12 +143,13 @@ class MeshView(Protocol):
 class SubmittedRun:
     """Messages that are stored together, and the futures of their receipts."""
 
-    __slots__ = ("futures", "replaces", "room", "stored", "ttl_ms")
+    __slots__ = ("futures", "part", "replaces", "room", "stored", "ttl_ms")
 
     def __init__(self, stored: StoredRun, ttl_ms: int, replaces: OutboxRun | None = None) -> None:
         self.stored = stored
         self.ttl_ms = ttl_ms
         self.replaces = replaces  # the run of another agent that these messages were in before
+        self.part = None if replaces is None else replaces._replace(first=stored.first, last=stored.last)  # of it
         self.futures: list[asyncio.Future[Receipt]] = []
         self.room = RUN_BYTES
 
@@ -172,10 +195,15 @@ class DurableOutbox:
         self._look_at = 0.0  # when to check who is away, and how fast the others are
         self._ask_at = 0.0
         self._journal_id = journal.journal_id  # a note that has it is about messages of this node
-        self._id_prefix = f"{journal.journal_id[:6].hex()}:"
+        self._epoch = new_epoch()
+        self._id_prefix = f"{self._epoch:012x}:"
+        # Streams whose receivers have other messages under their numbers: the first of these numbers, and the last.
+        self._taken: dict[tuple[int, int], tuple[int, int]] = {}
+        self._is_renumbering = False  # nothing else gets numbers meanwhile
+        self._busy: dict[tuple[int, int], int] = {}  # by stream: the job that was found to hold up the others
         self._limit_bytes = limit_bytes
         self.table = OutboxTable(journal, runtime.wall_ms())
-        self.machine = DurableSender()
+        self.machine = DurableSender(self._shared.last_stored)
         self._last_numbers = self.table.last_numbers
         self._runs: dict[OutboxRun, StoredRun] = {}
         self._cached_bytes = 0
@@ -277,11 +305,27 @@ class DurableOutbox:
 
     def resend_dead_letter(self, letter: StoredRun, to_agent: int, to: str) -> asyncio.Future[Receipt]:
         """Store a dead letter for another agent, as a message from the one that has failed. It keeps its id."""
-        self.held_bytes += letter.payload_bytes
-        self._submit(run := SubmittedRun(resent_run(letter, to_agent, self._runtime.wall_ms(), to), 0))
+        return self._submit_whole(resent_run(letter, to_agent, self._runtime.wall_ms(), to))
+
+    def take_over(self, received: StoredRun, to_agent: int) -> asyncio.Future[Receipt]:
+        """Store jobs from this node's inbox for another agent, in place of their sender. They keep their ids."""
+        return self._submit_whole(
+            msgspec.structs.replace(
+                received,
+                to_agent=to_agent,
+                second_text=received.wanted,
+                origin=received.sender_node,
+                wanted="",
+                is_shared=False,
+            )
+        )
+
+    def _submit_whole(self, stored: StoredRun) -> asyncio.Future[Receipt]:
+        self.held_bytes += stored.payload_bytes
+        self._submit(run := SubmittedRun(stored, 0))
         run.futures.append(self._runtime.loop.create_future())
-        if to:
-            self._unstored[to_agent] += 1
+        if stored.second_text:
+            self._unstored[stored.to_agent] += len(stored.senders)
         return run.futures[0]
 
     def _submit(self, run: SubmittedRun) -> None:
@@ -291,6 +335,8 @@ class DurableOutbox:
 
     def _store(self) -> None:
         """Number what was submitted in this turn of the loop, and store it together."""
+        if self._is_renumbering or not self._submitted:
+            return
         submitted, self._submitted = self._submitted, []
         self._open.clear()
         for stored in (run.stored for run in submitted):
@@ -298,11 +344,20 @@ class DurableOutbox:
             stored.first = self._last_numbers[stream] + 1
             stored.last = self._last_numbers[stream] = stored.first + len(payloads) - 1
             stored.payload_bytes = sum(map(len, payloads))
+            stored.epoch, stored.oldest = self._epoch, self._oldest(*stream) or stored.first
+            if stored.second_text:
+                stored.node = self._mesh.home_of(stored.to_agent) or ""
             stored.message_id = stored.message_id or f"{self._prefix_of(stored)}{stored.first:x}"
         try:
             self.table.append([run.stored for run in submitted], lambda _, error: self._stored(submitted, error))
         except JournalError as error:  # the node has left meanwhile, or there were too many streams
             self._stored(submitted, error)
+
+    def _oldest(self, to_agent: int, priority: int) -> int:
+        """The lowest number of a stream that is stored here; 0 if there is none."""
+        if first := self._shared.first_stored(to_agent, priority):
+            return first
+        return next((run.first for run in self.machine.runs_of(to_agent, priority)), 0)
 
     def _prefix_of(self, stored: StoredRun) -> str:
         """The prefix of the ids of a stream's messages."""
@@ -315,23 +370,28 @@ class DurableOutbox:
             return
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
         new = []
+        replaced: dict[OutboxRun, list[OutboxRun]] = {}  # runs, and their parts that are stored for other agents now
         for submitted_run in submitted:
             stored = submitted_run.stored
             run = run_of(stored)
-            if submitted_run.replaces is None:
+            if submitted_run.replaces is None or submitted_run.part is None:
                 progress = self._receipts.add(run, self._prefix_of(stored))
                 for number, future in enumerate(submitted_run.futures, run.first):
                     if not future.done():  # else the sender was cancelled, and nobody asks for the receipt
                         future.set_result(Receipt(progress, number))
             else:
                 submitted_run.futures[0].cancel()  # nobody waits for a receipt
-                if not self._has_replaced(submitted_run.replaces, run):
+                if submitted_run.replaces not in self._runs:  # it has ended meanwhile
                     self.held_bytes -= stored.payload_bytes
                     self._delete_soon(stored)
                     continue
+                self._receipts.move(submitted_run.part, run)
+                replaced.setdefault(submitted_run.replaces, []).append(submitted_run.part)
             self._enter(stored)
             new.append((run, stored.payload_bytes, on_clock(stored.expires_ms, now, wall_ms)))
             self._runtime.statistics.durable_stored += 1 + run.last - run.first
+        for before, parts in replaced.items():
+            self._replace(before, parts)
         for agent_id in shared:
             self._limit(agent_id)  # before they leave
         self._place_new(run.to_agent for run, _, _ in new)
@@ -351,7 +411,7 @@ class DurableOutbox:
             if run.stored.second_text:
                 agents[run.stored.to_agent] = None
                 if run.replaces is None:
-                    self._subtract_unstored(run.stored.to_agent, len(run.futures))
+                    self._subtract_unstored(run.stored.to_agent, len(run.stored.senders))
         return agents
 
     def _subtract_unstored(self, agent_id: int, count: int) -> None:
@@ -365,6 +425,79 @@ class DurableOutbox:
             for future in run.futures:
                 if not future.done():
                     future.set_exception(type(error)(*error.args))
+
+    # -- new numbers, after this node's disk was set back --------------------------------------------------------------
+
+    def _numbers_taken(self, node_id: str, to_agent: int, priority: int, first: int, last: int) -> None:
+        """A node has other messages under the numbers from ``first`` to ``last``. Raises ``ProtocolViolation``."""
+        if last > MOST_TAKEN:
+            raise ProtocolViolation("impossible_kept", f"has messages up to number {last}")
+        run = next((run for run in self.machine.runs_of(to_agent, priority) if run.last >= first), None)
+        if run is None or run.first > last or (to_agent, priority) in self._taken:
+            return  # they have new numbers already
+        reason = (
+            f"node {node_id} has durable messages from this node that this node's journal does not know: its disk was "
+            "set back. The messages that it has accepted since then get new numbers, and are delivered"
+        )
+        self._runtime.incidents.report(IncidentKind.DISK_SET_BACK, source=node_id, reason=reason)
+        if not self._taken:
+            self._runtime.tasks.keep("new numbers for durable messages", self._renumber_all)
+        self._taken[to_agent, priority] = first, last
+        self._do(self.machine.hold(self._runtime.clock(), to_agent, priority, is_held=True))
+
+    async def _renumber_all(self) -> None:
+        while self._taken:
+            stream = next(iter(self._taken))
+            try:
+                await self._renumber(stream)
+            except JournalError as error:
+                reason = f"durable messages need new numbers, and wait until these can be stored: {error}"
+                self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source="new numbers", reason=reason)
+                await asyncio.sleep(RETRY_S)
+        self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source="new numbers")
+
+    async def _renumber(self, stream: tuple[int, int]) -> None:
+        """Move a stream's messages behind the taken numbers, in one transaction, so that they keep their order."""
+        self._is_renumbering = True
+        try:
+            await read_payloads(self.table, [])  # after all that has numbers already
+            first, last = self._taken[stream]
+            number = max(last, self._last_numbers[stream])
+            moved: dict[OutboxRun, StoredRun] = {}
+            for run in self.machine.runs_of(*stream):
+                if run.last >= first:
+                    begin, number = number + 1, number + 1 + run.last - run.first
+                    moved[run] = stored = msgspec.structs.replace(self._runs[run], first=begin, last=number)
+                    stored.epoch, stored.oldest = self._epoch, self._oldest(*stream)
+                    stored.attempts = {at + begin - run.first: count for at, count in stored.attempts.items()}
+            self._last_numbers[stream] = number
+            rows = {self._runs[run].row: stored for run, stored in moved.items()}
+
+            def committed(done: Done[None], _: None, error: Exception | None) -> None:
+                if error is None:  # at once: whoever misses the old rows before this takes them for damaged
+                    self._renumbered(stream, moved)
+                done(None, error)
+
+            await called_back(lambda done: self.table.renumber(rows, partial(committed, done)))
+        finally:
+            self._is_renumbering = False
+            self._runtime.loop.call_soon(self._store)
+        del self._taken[stream]
+        self._do(self.machine.hold(self._runtime.clock(), *stream, is_held=False))
+
+    def _renumbered(self, stream: tuple[int, int], moved: dict[OutboxRun, StoredRun]) -> None:
+        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        self._do(self.machine.hold(now, *stream, is_held=True))
+        for before, stored in moved.items():
+            if before not in self._runs:
+                self._delete_soon(stored)  # it has expired meanwhile
+                continue
+            self._receipts.move(before, run_of(stored))
+            self._receipts.forget(before)
+            self.held_bytes += self._remove(before).payload_bytes
+            self._do(self.machine.withdraw(now, before))
+            expires_at = on_clock(stored.expires_ms, now, wall_ms)
+            self._do(self.machine.append(now, [(self._enter(stored), stored.payload_bytes, expires_at)]))
 
     # -- where agents are ----------------------------------------------------------------------------------------------
 
@@ -415,12 +548,96 @@ class DurableOutbox:
                     if is_queue(text):
                         continue
                     break  # later messages must not overtake it
-                other = self._mesh.stand_in(wanted_of(text), self._runs[run].senders[0])
+                other = self._stand_in(self._runs[run])
                 if other is None or other == agent_id:
                     break  # no other agent is present
                 chosen.append((run, other))
                 self._unstored[other] += 1 + run.last - run.first
+                if not self._is_fresh(run):
+                    self._runs[run].is_suspect = True  # it may have killed the node before an attempt was reported
         self._begin_to_move(chosen)
+
+    def workers(self, text: str, from_agent: int, *, is_taken_over: bool) -> list[int]:
+        """The agents that may have a job now.
+
+        Under a policy, a job of another sender stays on this node: others would judge it as one of this node's own.
+        """
+        found = self._mesh.workers(wanted_of(text), from_agent)
+        if is_taken_over and self._runtime.access.policy is not None:
+            return [one for one in found if self._mesh.home_of(one) == self._runtime.node_id]
+        return found
+
+    def _workers_for(self, stored: StoredRun) -> list[int]:
+        return self.workers(stored.second_text, stored.senders[0], is_taken_over=bool(stored.origin))
+
+    def _stand_in(self, stored: StoredRun) -> int | None:
+        if stored.origin and self._runtime.access.policy is not None:
+            return min(self._workers_for(stored), key=self.work_of, default=None)
+        return self._mesh.stand_in(wanted_of(stored.second_text), stored.senders[0])
+
+    def _recall(self) -> None:
+        """Ask nodes for the jobs of agents that they no longer have, or that finish nothing while another one idles."""
+        asked: dict[str, dict[tuple[int, int], int]] = {}
+        for (agent_id, _), runs in self._movable.items():
+            for run in self._to_recall(agent_id, runs):
+                asked.setdefault(self._mesh.home_of(agent_id) or self._runs[run].node, {})[run[:2]] = run.last
+        self._busy = {stream: number for stream, number in self._busy.items() if stream[0] in self.backlog}
+        for node_id, streams in asked.items():
+            if self._mesh.is_there(node_id):
+                recalled = [StreamNote(*stream, last) for stream, last in streams.items()]
+                self._tell(node_id, PostNote(self._journal_id, recalled=recalled))
+
+    def _to_recall(self, agent_id: int, runs: dict[OutboxRun, None]) -> Iterable[OutboxRun]:
+        reachability = self._mesh.reachability(agent_id)
+        if reachability is Reachability.ABSENT:
+            return (run for run in runs if not self._is_fresh(run))
+        if reachability is Reachability.SILENT or self._done[agent_id]:
+            return ()
+        if not self._idle_for(self._runs[next(reversed(runs))]):
+            return ()
+        return (run for run in runs if any(self._unfinished(run, self._busy.get(run[:2], 0))))
+
+    def _idle_for(self, stored: StoredRun) -> list[int]:
+        """The agents that could take a run from its present one, and have no work from this node."""
+        if not may_overtake(stored.second_text):
+            return []
+        return [one for one in self._workers_for(stored) if not self.work_of(one)]
+
+    def _receive_released(self, released: StreamNote) -> None:
+        """Move jobs that wait behind a long one to idle agents."""
+        agent_id, priority, busy = msgspec.structs.astuple(released)
+        self._busy[agent_id, priority] = busy
+        left = max(MOVED_AT_LEAST, self.backlog[agent_id] // 2)
+        idle: dict[tuple[str, str], list[int]] = {}  # before they get any
+        chosen = []
+        for run in sorted(self._movable_of(agent_id, priority)):
+            stored = self._runs[run]
+            if left <= 0 or run in self._moving or not any(self._unfinished(run, busy)):
+                continue
+            if (key := (stored.second_text, stored.origin)) not in idle:
+                idle[key] = self._idle_for(stored)
+            if idle[key]:
+                chosen.append((run, other := min(idle[key], key=self.work_of)))
+                self._unstored[other] += 1 + run.last - run.first
+                left -= 1 + run.last - run.first
+        self._begin_to_move(chosen, busy)
+
+    def _movable_of(self, agent_id: int, priority: int) -> list[OutboxRun]:
+        of_agent = (runs for (agent, _), runs in self._movable.items() if agent == agent_id)
+        return [run for runs in of_agent for run in runs if run.priority == priority]
+
+    def _unfinished(self, run: OutboxRun, after: int = 0) -> Iterator[OutboxRun]:
+        """The parts of a run, behind the number ``after``, that have not ended. A message with attempts is one."""
+        first = max(self._shared.first_left(run) if run in self._shared else run.first, after + 1)
+        for number, attempts in sorted(self._runs[run].attempts.items()):
+            if number >= first and attempts:
+                if first < number:
+                    yield run._replace(first=first, last=number - 1)
+                if attempts != ENDED:
+                    yield run._replace(first=number, last=number)
+                first = number + 1
+        if first <= run.last:
+            yield run._replace(first=first)
 
     def _rebalance(self) -> None:
         """Move messages that have not left from busy members of queues to idle ones."""
@@ -428,12 +645,14 @@ class DurableOutbox:
         for (agent_id, text), runs in self._movable.items():
             if not is_queue(text) or not self._is_fresh(next(reversed(runs))):
                 continue
-            other = self._mesh.stand_in(wanted_of(text), self._runs[next(iter(runs))].senders[0])
+            other = self._stand_in(self._runs[next(iter(runs))])
             surplus = 0 if other is None else (self.work_of(agent_id) - self.work_of(other)) // 2
             left = min(surplus, MOVED_TO_IDLE)
             for run in reversed(runs):
                 count = 1 + run.last - run.first
                 if other is None or left < count or run in self._moving or not self._is_fresh(run):
+                    break
+                if self._runs[run].origin and other not in self._workers_for(self._runs[run]):
                     break
                 left -= count
                 chosen.append((run, other))
@@ -445,16 +664,17 @@ class DurableOutbox:
         """Whether no other node can have stored the run."""
         return run not in self._shared and self.machine.is_fresh(run)
 
-    def _begin_to_move(self, chosen: list[tuple[OutboxRun, int]]) -> None:
+    def _begin_to_move(self, chosen: list[tuple[OutboxRun, int]], after: int = 0) -> None:
+        """``chosen`` are runs with their new agents. Their messages up to the number ``after`` stay."""
         if chosen:
             self._moving |= dict.fromkeys(run for run, _ in chosen)
-            self._runtime.tasks.spawn(self._move(chosen))
+            self._runtime.tasks.spawn(self._move(chosen, after))
 
     def _moving_streams(self) -> set[tuple[int, int]]:
         """The streams with messages that are not stored for another agent yet."""
         return {run[:2] for run in self._moving if run in self._runs}
 
-    async def _move(self, chosen: Sequence[tuple[OutboxRun, int]]) -> None:
+    async def _move(self, chosen: Sequence[tuple[OutboxRun, int]], after: int) -> None:
         """Store messages again, in the streams of the other agents. The old runs are deleted once that is committed."""
         try:
             for first in range(0, len(chosen), MOVED_AT_ONCE):
@@ -462,14 +682,11 @@ class DurableOutbox:
                 payloads = await self._read(run for run, _ in some)
                 submitted = []
                 for run, other in some:
-                    if run in payloads and (stored := self._runs.get(run)) is not None:
-                        again = msgspec.structs.replace(
-                            stored, to_agent=other, payloads=list(payloads[run]), senders=list(stored.senders)
-                        )
-                        again.drop_before(self._shared.first_left(run))
-                        again.payload_bytes = sum(map(len, again.payloads or []))
-                        if not again.payloads:
-                            continue  # all of it has ended meanwhile
+                    if run not in payloads or (stored := self._runs.get(run)) is None:
+                        continue
+                    for part in self._unfinished(run, after):
+                        again = stored.part(part.first, part.last, payloads[run])
+                        again.to_agent = other
                         self.held_bytes += again.payload_bytes
                         submitted.append(SubmittedRun(again, 0, replaces=run))
                         submitted[-1].futures.append(self._runtime.loop.create_future())
@@ -480,30 +697,38 @@ class DurableOutbox:
                 self._moving.pop(run, None)
                 self._subtract_unstored(other, 1 + run.last - run.first)
 
-    def _has_replaced(self, before: OutboxRun, run: OutboxRun) -> bool:
-        """Replace a run by the one that is stored for another agent. Returns False if the old one has ended already."""
-        if before not in self._runs:
-            return False
-        self._receipts.move(before, run)
-        self._delete_soon(self._remove(before))
-        if before in self._shared:
-            node_id = self._shared.remove(before)
-            self._limit(before.to_agent)
-        else:
-            node_id = "" if self.machine.is_fresh(before) else self._mesh.home_of(before.to_agent) or ""
-            self._do(self.machine.withdraw(self._runtime.clock(), before))
+    def _replace(self, before: OutboxRun, parts: list[OutboxRun]) -> None:
+        """Let go of parts of a run that are stored for another agent now."""
+        stored = self._runs[before]
+        node_id = "" if self._is_fresh(before) else self._mesh.home_of(before.to_agent) or stored.node
+        self._receipts.forget(before._replace(first=parts[0].first))
+        self._end_parts(before, [(part.first, part.last) for part in parts])
         if node_id:
             last, _ = self._moved_away.get(before[:2], (0, ""))
             self._moved_away[before[:2]] = max(before.last, last), node_id
             if len(self._moved_away) > MAX_MOVED_AWAY:
                 del self._moved_away[next(iter(self._moved_away))]  # its node asks when the agent is registered again
-        return True
+
+    def _end_parts(self, run: OutboxRun, parts: Iterable[tuple[int, int]]) -> None:
+        """Note that the agent of a run has nothing more to do with these numbers. Deletes the run if that is all."""
+        attempts = self._runs[run].attempts
+        for first, last in parts:
+            attempts |= dict.fromkeys(range(max(first, run.first), min(last, run.last) + 1), ENDED)
+        if any(self._unfinished(run)):
+            return
+        self._delete_soon(self._remove(run))
+        if run in self._shared:
+            self._shared.remove(run)
+            self._limit(run.to_agent)
+        else:
+            self._do(self.machine.withdraw(self._runtime.clock(), run))
 
     # -- messages that other nodes have stored, and that stay here until they are done ---------------------------------
 
     def _share(self, run: OutboxRun, stored: StoredRun, node_id: str) -> None:
         """Note that the node of the chosen agent has stored these messages. They stay here until they are done."""
         self._shared.stored(run, node_id)
+        stored.node = node_id
         if stored.payloads is not None:
             self._cached_bytes -= stored.payload_bytes
             stored.payloads = None  # hardly ever needed again
@@ -524,6 +749,26 @@ class DurableOutbox:
                 self._delete_soon(self._remove(run))
             if over:
                 self._limit(stream.to_agent)
+
+    def _receive_tried(self, span: SpanNote) -> None:
+        stream = span.to_agent, span.priority
+        for run in list(self._shared.within(*stream, span.first, span.last)) or self._movable_of(*stream):
+            stored = self._runs[run]
+            if stored.epoch == span.epoch:
+                for number in range(max(span.first, run.first), min(span.last, run.last) + 1):
+                    if stored.attempts.get(number) != ENDED:
+                        stored.attempts[number] = span.attempts
+
+    def _receive_gone(self, spans: Iterable[SpanNote]) -> None:
+        gone: dict[tuple[int, int], dict[int, list[tuple[int, int]]]] = {}  # by stream and epoch
+        for span in spans:
+            gone.setdefault((span.to_agent, span.priority), {}).setdefault(span.epoch, []).append(
+                (span.first, span.last)
+            )
+        for stream, by_epoch in gone.items():
+            for run in self._movable_of(*stream):
+                if run in self._runs and not self._is_fresh(run):
+                    self._end_parts(run, by_epoch.get(self._runs[run].epoch, ()))
 
     def _limit(self, agent_id: int) -> None:
         """Limit how many messages a member of queues gets in advance, because others could do them."""
@@ -554,19 +799,24 @@ class DurableOutbox:
             self._limit(agent_id)
         self._done.clear()
 
-    def _send_again(self, node_id: str, note: PostNote) -> None:
-        """If a node has less of a stream than before, it has lost its journal: store the rest for the agent again."""
-        lasts = {(stream.to_agent, stream.priority): stream.last for stream in note.kept}  # the latest of each counts
-        chosen = [
-            (run, run.to_agent)
-            for stream, last in lasts.items()
-            if self._can_report_on(node_id, stream[0])
-            for run in self._shared.beyond(*stream, last)
-            if run not in self._moving
-        ]
-        for run, agent_id in chosen:
-            self._unstored[agent_id] += 1 + run.last - run.first
-        self._begin_to_move(chosen)
+    def _send_again(self, node_id: str, stream: StreamNote) -> bool:
+        """If a node has less of a stream than before, its disk was set back or replaced: post the rest again."""
+        if self._shared.last_stored(stream.to_agent, stream.priority) <= stream.last:
+            return False
+        if not self._can_report_on(node_id, stream.to_agent):
+            return False
+        now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
+        lost = []
+        for run in self._shared.beyond(stream.to_agent, stream.priority, stream.last):
+            stored = self._runs[run]
+            stored.attempts |= dict.fromkeys(range(run.first, self._shared.first_left(run)), ENDED)
+            lost.append((run, stored.payload_bytes, on_clock(stored.expires_ms, now, wall_ms)))
+        for run, _, _ in lost:
+            self._shared.remove(run)
+        self._do(self.machine.put_back(now, lost))
+        self._place(stream.to_agent)
+        self._limit(stream.to_agent)
+        return True
 
     def _report_moved_away(self) -> None:
         """Tell nodes which of the messages on their disks were moved to other agents.
@@ -594,11 +844,12 @@ class DurableOutbox:
         for to_agent, priority, last in map(msgspec.structs.astuple, asked):
             if (to_agent, priority) in moving:
                 continue
-            kept = (run for (agent, _), runs in self._movable.items() if agent == to_agent for run in runs)
-            left = ranges_of(run for run in kept if run.priority == priority)
+            left = ranges_of(part for run in self._movable_of(to_agent, priority) for part in self._unfinished(run))
+            known = self.table.remembered(to_agent, priority)[-MAX_POSTED:]
+            last = min(last, known[-1][1] if known else 0)  # for earlier versions, which ignore ``known``
             if len(left) > MAX_POSTED:
                 left, last = left[:MAX_POSTED], min(last, left[MAX_POSTED - 1][1])
-            shares.append(SharesNote(to_agent, priority, last, left))
+            shares.append(SharesNote(to_agent, priority, last, left, known))
         if shares:
             self._tell(node_id, PostNote(self._journal_id, shares=shares))
 
@@ -699,6 +950,8 @@ class DurableOutbox:
         payloads = await self._read(wanted.runs, (run for post in next_ones for run in post.runs))
         wall_ms = self._runtime.wall_ms()
         posted: list[PostedMessage] = []
+        terms: list[PostTerms] = []
+        said = None
         for run, after in zip(wanted.runs, wanted.afters, strict=True):
             stored = self._runs.get(run)
             if stored is None:
@@ -710,22 +963,34 @@ class DurableOutbox:
             while (damaged := (run.to_agent, run.priority, after)) in self._damaged:
                 after = self._damaged[damaged]
             ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
+            its_payloads, first = payloads[run], run.first
+            while first < run.last and stored.attempts.get(first) == ENDED:  # it is posted for the second time
+                first += 1
+            if first > run.first:
+                stored = stored.part(first, run.last, its_payloads)
+                stored.earlier_attempts = max(0, stored.earlier_attempts)
+                its_payloads = its_payloads[first - run.first :]
+            to = stored.second_text if len(stored.second_text) <= MAX_WANTED_CHARS else ""
+            its_terms = to, stored.earlier_attempts, stored.is_suspect, stored.origin
+            if said != (run[:2], stored.epoch, its_terms):
+                said = run[:2], stored.epoch, its_terms
+                terms.append(PostTerms(len(posted), stored.epoch, self._oldest(*run[:2]), *its_terms))
             posted += map(
                 PostedMessage if stored.trace is None else partial(TracedMessage, trace=stored.trace),
                 repeat(run.to_agent),
                 repeat(run.priority),
-                range(run.first, run.last + 1),
-                chain((after,), range(run.first, run.last)),
+                range(first, run.last + 1),
+                chain((after,), range(first, run.last)),
                 stored.senders,
                 repeat(stored.message_type),
                 repeat(stored.timestamp_ms),
                 repeat(ttl_ms),
                 stored.ids(),
-                payloads[run],
+                its_payloads,
                 repeat(stored.group),
                 repeat(bool(stored.second_text)),
             )
-        return Post(self._journal_id, posted) if posted else None
+        return Post(self._journal_id, posted, self._epoch, terms) if posted else None
 
     async def _read(self, runs: Iterable[OutboxRun], ahead: Iterable[OutboxRun] = ()) -> dict[OutboxRun, list[bytes]]:
         """The payloads of runs, from memory or the journal. Those of damaged runs are missing."""
@@ -758,20 +1023,58 @@ class DurableOutbox:
 
     def receive_note(self, node_id: str, note: PostNote) -> None:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
-        now = self._runtime.clock()
-        kept_by = node_id if self._mesh.shares_work(node_id) else ""
-        if note.kept:
-            kept = [(stream.to_agent, stream.priority, stream.last) for stream in note.kept]
-            self._do(self.machine.kept(now, node_id, kept), kept_by)
-            self._send_again(node_id, note)
-        for stream in note.gaps:
-            effects = self.machine.gap(now, node_id, stream.to_agent, stream.priority, stream.last)
-            self._do(effects, kept_by)
-        for run, outcome, error in _joined(note.handled):
+        self._receive_answers(node_id, note)
+        # Only messages of this process have receipts. Others under the same numbers are from before a set-back.
+        for run, outcome, error in _joined(each for each in note.handled if each.epoch in (self._epoch, UNKNOWN)):
             self._receipts.ended(run, outcome, error)
+        for span in note.tried:
+            if self._can_report_on(node_id, span.to_agent):
+                self._receive_tried(span)
         self._receive_ended(node_id, note)
+        self._receive_gone(span for span in note.gone if self._can_report_on(node_id, span.to_agent))
+        for stream in note.released:
+            if self._mesh.home_of(stream.to_agent) == node_id:
+                self._receive_released(stream)
+        for stream in note.asked:
+            self._absence_tracker.heard_of(stream.to_agent)
         self._answer(node_id, note.asked)
         self._has_news.set()
+
+    def _receive_answers(self, node_id: str, note: PostNote) -> None:
+        """Process what a node says about Posts."""
+        now = self._runtime.clock()
+        kept_by = node_id if self._mesh.shares_work(node_id) else ""
+        for stream in note.kept:
+            claimable = self.machine.claimable_by(node_id, stream.to_agent, stream.priority)
+            if claimable is not None and stream.last > claimable:  # a node that knows no epochs, or a restored memory
+                self._numbers_taken(node_id, stream.to_agent, stream.priority, 0, stream.last)
+        if note.kept or note.had:
+            kept = [(stream.to_agent, stream.priority, stream.last) for stream in (*note.had, *note.kept)]
+            self._do(self.machine.kept(now, node_id, filter(partial(self._is_claimable, node_id), kept)), kept_by)
+            for stream in {(stream.to_agent, stream.priority): stream for stream in note.kept}.values():
+                self._send_again(node_id, stream)  # the latest of each counts
+        for span in note.taken:
+            if self.machine.claimable_by(node_id, span.to_agent, span.priority) is not None:
+                self._numbers_taken(node_id, span.to_agent, span.priority, span.first, span.last)
+        for stream in note.gaps:
+            if not self._send_again(node_id, stream):
+                self._do(self.machine.gap(now, node_id, stream.to_agent, stream.priority, stream.last), kept_by)
+
+    def _is_claimable(self, node_id: str, kept: tuple[int, int, int]) -> bool:
+        claimable = self.machine.claimable_by(node_id, *kept[:2])
+        return claimable is None or kept[2] <= claimable
+
+    def all_stored(self) -> Iterable[StoredRun]:
+        return self._runs.values()
+
+    def unreached(self) -> list[int]:
+        """The agents that are not present, and for which messages wait."""
+        waited_for = [agent for agent in self.machine.agents if not self.machine.has_left(agent)]
+        return [
+            agent
+            for agent in dict.fromkeys((*waited_for, *self.backlog))
+            if self._mesh.reachability(agent) is not Reachability.PRESENT
+        ]
 
     def state_of(self, message_id: str) -> MessageState | None:
         """How far a message has come; None if it is not here, or not any more. Searches all messages."""
@@ -793,6 +1096,7 @@ class DurableOutbox:
             self._report_moved_away()
             self._absence_tracker.keep([agent_id for agent_id, _ in self._movable])
             self._move_lost_work(list(self._movable))
+            self._recall()
             self._review_pace()
             self._rebalance()
             if now >= self._ask_at:
@@ -892,7 +1196,7 @@ class PostQueues:
         queue.waiting.append(post)
         if not queue.is_busy:
             queue.is_busy = True
-            self._runtime.tasks.spawn(self._send_queue(post.node_id, queue))
+            self._runtime.tasks.keep("posting durable messages", partial(self._send_queue, post.node_id, queue))
 
     def review(self) -> None:
         """Find the connections that are over."""
@@ -906,17 +1210,15 @@ class PostQueues:
         self._connection_lost(node_id)
 
     async def _send_queue(self, node_id: str, queue: _PostQueue) -> None:
-        try:
-            while queue.waiting:
-                wanted = queue.waiting[0]
-                post = await self._load(wanted, islice(queue.waiting, 1, None))
-                if not queue.waiting or queue.waiting[0] is not wanted:
-                    continue  # the connection was lost meanwhile
-                queue.waiting.popleft()
-                if post is not None:
-                    await self._send(node_id, queue, post)
-        finally:
-            queue.is_busy = False
+        while queue.waiting:
+            wanted = queue.waiting[0]
+            post = await self._load(wanted, islice(queue.waiting, 1, None))
+            if not queue.waiting or queue.waiting[0] is not wanted:
+                continue  # the connection was lost meanwhile
+            queue.waiting.popleft()
+            if post is not None:
+                await self._send(node_id, queue, post)
+        queue.is_busy = False
 
     async def _send(self, node_id: str, queue: _PostQueue, post: Post) -> None:
         if node_id == self._runtime.node_id:
@@ -938,190 +1240,6 @@ class PostQueues:
         except PeerLost:
             if queue.link is link:
                 self._lost(node_id, queue)
-
-
-# -- receipts ----------------------------------------------------------------------------------------------------------
-
-HANDLED: Final = "handled"
-SENT, KEPT, ENDED = range(3)  # the stages that a receipt can wait for
-
-
-class RunProgress:
-    """How far the messages of one run have come, for their receipts.
-
-    They are sent together and kept together, and end one after the other.
-    """
-
-    __slots__ = ("__weakref__", "_outcomes", "_receipts", "_waiting", "is_kept", "moved_by", "receipt_prefix", "run")
-
-    def __init__(self, receipts: DurableReceipts, run: OutboxRun, receipt_prefix: str) -> None:
-        self.receipt_prefix = receipt_prefix
-        self.run = run
-        self.moved_by = 0  # the difference between its numbers and those that its receipts know
-        self.is_kept = False  # by the receiving node
-        self._receipts = receipts
-        self._outcomes: dict[int, NetworkError | str] = {}  # "handled", or why a message was not
-        self._waiting: list[list[tuple[int, asyncio.Future[None]]]] = [[], [], []]  # by stage: numbers, and futures
-
-    def is_sent(self, _number: int) -> bool:
-        """Whether the message has left in a Post."""
-        return self.is_kept or self._receipts.is_out(self.run.to_agent, self.run.priority, self.run.first)
-
-    def sent(self, number: int) -> asyncio.Future[None]:
-        """Wait until the message has left in a Post. Raises ``MessageFailed``."""
-        is_sent = self.is_sent(number)
-        if not is_sent:
-            self._receipts.leaving[self.run] = self
-        return self._wait(SENT, number, is_over=is_sent)
-
-    def is_acknowledged(self, _number: int) -> bool:
-        """Whether the receiving node has the message on its disk."""
-        return self.is_kept
-
-    def acknowledged(self, number: int) -> asyncio.Future[None]:
-        """Wait until the receiving node has the message on its disk. Raises ``MessageFailed``."""
-        return self._wait(KEPT, number, is_over=self.is_kept)
-
-    def handled(self, number: int) -> asyncio.Future[None]:
-        """Wait until a handler has returned. Raises ``MessageFailed``."""
-        return self._wait(ENDED, number, is_over=False)
-
-    def cause_of(self, number: int) -> str:
-        """The cause if the message will not be handled, else ""."""
-        outcome = self._outcomes.get(number)
-        return outcome.cause if isinstance(outcome, MessageFailed) else ""
-
-    def _wait(self, stage: int, number: int, *, is_over: bool) -> asyncio.Future[None]:
-        future: asyncio.Future[None] = self._receipts.loop.create_future()
-        if is_over:
-            future.set_result(None)
-        elif (outcome := self._outcomes.get(number)) is not None:
-            _settle(future, outcome)
-        else:
-            self._waiting[stage].append((number, future))
-        return future
-
-    def reached(self, stage: int) -> None:
-        """Wake all that wait for this stage, or for an earlier one."""
-        self.is_kept |= stage == KEPT
-        for its_stage in range(stage + 1):
-            waiting, self._waiting[its_stage] = self._waiting[its_stage], []
-            for _, future in waiting:
-                if not future.done():
-                    future.set_result(None)
-
-    def ended(self, first: int, last: int, cause: str, error: str) -> None:
-        """Record that messages were handled, or never will be."""
-        for number in range(max(first, self.run.first) - self.moved_by, min(last, self.run.last) - self.moved_by + 1):
-            message_id = f"{self.receipt_prefix}{number:x}"
-            self._outcomes[number] = HANDLED if cause == HANDLED else message_failure(message_id, cause, error)
-        if cause == HANDLED:
-            self.reached(KEPT)
-        self._tell_outcomes()
-
-    def stop(self, error: NetworkError) -> None:
-        """End the receipts, because the node leaves and gets no more answers."""
-        for number in range(self.run.first - self.moved_by, self.run.last - self.moved_by + 1):
-            self._outcomes.setdefault(number, error)
-        self._tell_outcomes()
-
-    def _tell_outcomes(self) -> None:
-        for stage, waiting in enumerate(self._waiting):
-            if waiting:
-                self._waiting[stage] = [each for each in waiting if each[0] not in self._outcomes]
-                for number, future in waiting:
-                    if number in self._outcomes:
-                        _settle(future, self._outcomes[number])
-
-
-def _settle(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
-    if future.done():
-        return
-    if isinstance(outcome, NetworkError):
-        future.set_exception(type(outcome)(*outcome.args))
-    else:
-        future.set_result(None)
-
-
-class DurableReceipts:
-    """The runs whose receipts are still in use.
-
-    (A ``WeakValueDictionary`` would add a key and a callback for each.)
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, is_out: Callable[[int, int, int], bool]) -> None:
-        """``is_out`` says whether a message (agent, priority, number) that is not kept has left."""
-        self.loop = loop
-        self.is_out = is_out
-        self.leaving: dict[OutboxRun, RunProgress] = {}  # runs that have not left, and whose receipts wait for that
-        self._held: dict[tuple[int, int], list[tuple[int, ref[RunProgress]]]] = {}  # by stream, with first numbers
-        self._count = 0
-        self._look_through_at = SPARE
-
-    def add(self, run: OutboxRun, receipt_prefix: str) -> RunProgress:
-        """Follow a run that was stored."""
-        progress = RunProgress(self, run, receipt_prefix)
-        self._hold(progress)
-        return progress
-
-    def _hold(self, progress: RunProgress) -> None:
-        run = progress.run
-        self._held.setdefault((run.to_agent, run.priority), []).append((run.first, ref(progress)))
-        self._count += 1
-        if self._count > self._look_through_at:
-            there = {stream: [each for each in held if each[1]() is not None] for stream, held in self._held.items()}
-            self._held = {stream: held for stream, held in there.items() if held}
-            self._count = sum(map(len, self._held.values()))
-            self._look_through_at = 2 * self._count + SPARE
-
-    def _find(self, run: OutboxRun) -> RunProgress | None:
-        """The progress of a run, if one of its receipts is in use."""
-        held = self._held.get(run[:2], [])
-        at = bisect_right(held, run.first, key=_first_number) - 1
-        progress = held[at][1]() if at >= 0 else None
-        return progress if progress is not None and progress.run == run else None
-
-    def move(self, before: OutboxRun, run: OutboxRun) -> None:
-        """Follow messages that were moved to another stream."""
-        if (progress := self._find(before)) is not None:
-            progress.run = run
-            progress.moved_by += run.last - before.last  # messages that have ended are not moved
-            self._hold(progress)
-        if (leaving := self.leaving.pop(before, None)) is not None:
-            self.leaving[run] = leaving
-
-    def left(self, run: OutboxRun) -> None:
-        """Report that a run has left in a Post."""
-        if (progress := self.leaving.pop(run, None)) is not None:
-            progress.reached(SENT)
-
-    def kept(self, run: OutboxRun) -> None:
-        """Report that the receiving node keeps a run."""
-        if (progress := self._find(run)) is not None:
-            progress.reached(KEPT)
-
-    def ended(self, run: OutboxRun, cause: str, error: str) -> None:
-        """Report that messages were handled, or never will be. They may be parts of several runs that were stored."""
-        held = self._held.get(run[:2], [])
-        for at in range(max(0, bisect_right(held, run.first, key=_first_number) - 1), len(held)):
-            progress = held[at][1]()
-            if progress is not None and progress.run[:2] == run[:2]:
-                if progress.run.first > run.last:
-                    break
-                progress.ended(run.first, run.last, cause, error)
-
-    def close(self, error: NetworkError) -> None:
-        """End all receipts, because the node leaves. The messages stay in the journal."""
-        for held in self._held.values():
-            for _, one in held:
-                if (progress := one()) is not None:
-                    progress.stop(error)
-        self._held.clear()
-        self.leaving.clear()
-
-
-def _first_number(held: tuple[int, ref[RunProgress]]) -> int:
-    return held[0]
 
 
 # -- payloads and times, for ``inbox.py`` too --------------------------------------------------------------------------

@@ -110,6 +110,16 @@ class Recipients:
             return self._router.choose(wanted, from_agent).agent_id
         return None
 
+    def workers(self, wanted: AnyOf, from_agent: int) -> list[int]:
+        found: list[int] = []
+        if isinstance(wanted, GroupQueue):
+            found = [one for one in self._listed(wanted) if one != from_agent]
+        else:
+            with suppress(UnknownAgent):
+                capable, may_offer = self._registry.capable(wanted.name), self._runtime.access.may_offer
+                found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, wanted.name)]
+        return [one for one in found if self.reachability(one) is Reachability.PRESENT]
+
     def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
         access = self._runtime.access
         if not group:

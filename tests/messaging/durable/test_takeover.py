@@ -1,0 +1,256 @@
+"""Jobs for any of several workers, when a worker dies of one, is stuck at one, or is gone together with the sender."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+import zmesh
+from tests.integration.meshes import node_of
+from tests.messaging.durable.test_outbox import WORK, Sender, Worker, numbers
+from tests.testing.directed import directed
+from zmesh.messaging.durable.takeover import UNATTENDED_S, WAITING_S
+
+pytestmark = pytest.mark.computes
+
+BOTH = pytest.mark.parametrize("to", [WORK, None], ids=["capability", "queue"])
+
+
+async def hire(node, handler, agent_id=None):
+    agent = await node.agent(agent_id, ["work"], handler=handler)
+    await node.call(agent.join_group, "jobs", queue="workers")
+    return agent
+
+
+async def give(sender, to, payloads):
+    await asyncio.sleep(1.0)  # it hears of the workers
+    if to is not None:
+        return await sender.together(to, payloads)
+    publish = sender.agent.publish
+    return await sender.node.call(lambda: asyncio.gather(*(publish("jobs", each, durable=True) for each in payloads)))
+
+
+def waiting(node):
+    problems = node_of(node.network).plane.runtime.incidents.problems()
+    return [problem.reason for problem in problems if problem.kind == "messages_waiting"]
+
+
+# -- without the sender ------------------------------------------------------------------------------------------------
+
+
+async def jobs_of_a_script(mesh, to, payloads):
+    """Node b has stored jobs from node a, which has left. Its worker is stuck at b"0"."""
+    b, a = await mesh.node("b"), await mesh.node("a")
+    agent = await hire(b, worker := Worker(stuck_at=b"0"))
+    receipts = await give(await Sender.on(a), to, payloads)
+    await a.leave()
+    await mesh.until(lambda: b"0" in worker.begun, 1.0)
+    return a, b, agent, [receipt.message_id for receipt in receipts]
+
+
+@BOTH
+@directed
+async def test_a_worker_with_a_new_id_does_the_jobs_of_a_script_that_has_ended_and_only_once(mesh, to):
+    a, b, _, ids = await jobs_of_a_script(mesh, to, numbers(3))
+    await b.start()
+    await hire(b, worker := Worker())
+    await mesh.until(lambda: len(worker.done) == 3, UNATTENDED_S + 2.0)
+    assert [(each.message_id, each.from_agent, each.sender_node) for each in worker.messages] == [
+        (each, 7, "a") for each in ids
+    ]
+    await a.start()
+    await asyncio.sleep(3.0)
+    assert (worker.done, a.statistics.durable_outbox_bytes, b.statistics.durable_inbox_bytes) == (numbers(3), 0, 0)
+
+
+@directed
+async def test_jobs_without_a_worker_are_a_problem_until_one_on_any_node_takes_them(mesh):
+    _, b, _, ids = await jobs_of_a_script(mesh, WORK, numbers(2))
+    await b.start()
+    await mesh.until(lambda: waiting(b), WAITING_S + 5.0)
+    assert ids[1] in waiting(b)[0]
+    assert "the capability 'work'" in waiting(b)[0]
+    await hire(await mesh.node("c"), worker := Worker())
+    await mesh.until(lambda: worker.done == numbers(2) and not waiting(b), UNATTENDED_S + 4.0)
+
+
+@directed
+async def test_another_agent_of_the_node_does_the_jobs_of_one_that_was_closed(mesh):
+    _, b, agent, _ = await jobs_of_a_script(mesh, WORK, numbers(3))
+    await b.call(agent.close)
+    await hire(b, worker := Worker())
+    await mesh.until(lambda: worker.done == numbers(2, 1), UNATTENDED_S + 2.0)
+
+
+@directed
+async def test_messages_for_an_id_that_nobody_has_are_a_problem_at_their_sender(mesh):
+    a = await mesh.node("a")
+    receipt = await (await Sender.on(a)).send(9)
+    await mesh.until(lambda: waiting(a), WAITING_S + 5.0)
+    assert receipt.message_id in waiting(a)[0]
+    await a.agent(9, handler=Worker())
+    await mesh.until(lambda: not waiting(a), 3.0)
+
+
+@directed
+async def test_jobs_of_a_script_that_has_ended_leave_a_stuck_worker_for_good(mesh):
+    _, b, agent, _ = await jobs_of_a_script(mesh, WORK, numbers(4))
+    await hire(await mesh.node("c"), other := Worker())
+    await mesh.until(lambda: other.done == numbers(3, 1), UNATTENDED_S + 2.0)
+    await asyncio.sleep(0.2)
+    await b.start()
+    await hire(b, again := Worker(), agent.agent_id)
+    await mesh.until(lambda: not b.statistics.durable_inbox_bytes, 12.0)
+    assert (again.done, other.done) == ([b"0"], numbers(3, 1))
+
+
+# -- long jobs ---------------------------------------------------------------------------------------------------------
+
+
+@BOTH
+@directed
+async def test_a_long_job_holds_up_no_other_while_a_worker_idles(mesh, to):
+    a, b, done = await mesh.node("a"), await mesh.node("b"), Counter()
+
+    async def work(message):
+        await asyncio.sleep(6.0 if message.payload == b"20" else 0.001)
+        done[message.payload] += 1
+
+    for node in (a, b):
+        await hire(node, work)
+    sender = await Sender.on(a)
+    receipts = await give(sender, to, numbers(60))
+    await mesh.until(lambda: len(done) == 59, 4.0)
+    await sender.handled(*receipts, within_s=7.0)
+    await asyncio.sleep(0.5)
+    assert (done, sender.held_bytes, b.statistics.durable_inbox_bytes) == (dict.fromkeys(numbers(60), 1), 0, 0)
+
+
+@directed
+async def test_a_job_leaves_a_reader_that_is_busy_with_something_else(mesh):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    reader, sender = await hire(b, None), await Sender.on(a)
+    (receipt,) = await give(sender, WORK, [b"job"])
+    await hire(a, other := Worker())
+    await sender.handled(receipt)
+    await sender.send(reader.agent_id, b"next")
+    assert ((await b.call(anext, reader)).payload, other.done) == (b"next", [b"job"])
+
+
+@directed
+async def test_jobs_with_a_key_keep_their_order_behind_a_long_one(mesh):
+    a = await mesh.node("a")
+    worker, sender = Worker(pause_s=2.0), await Sender.on(a)
+    for _ in range(2):
+        await hire(a, worker)
+    await give(sender, zmesh.Capability("work", zmesh.Choice.STICKY, key="one"), numbers(2))
+    await asyncio.sleep(1.9)
+    assert worker.begun == [b"0"]
+
+
+# -- jobs that kill ----------------------------------------------------------------------------------------------------
+
+
+class Killer:
+    """Handlers that kill their process at the job b"bad", after ``pause_s``; at once if that is None."""
+
+    def __init__(self, mesh, pause_s):
+        self.mesh, self.pause_s = mesh, pause_s
+        self.deaths, self.done = [], set()
+
+    def on(self, node):
+        def kill():
+            if node.host.is_up:
+                self.deaths.append(node)
+                self.mesh.kill(node.name)
+
+        async def work(message):
+            if message.payload != b"bad":
+                await asyncio.sleep(1.5 if message.payload == b"beside" else 0.001)
+                self.done.add(message.payload)
+                return
+            if self.pause_s is not None:
+                await asyncio.sleep(self.pause_s)
+            self.mesh.world.after(0.0, kill)
+            await asyncio.Event().wait()
+
+        return work
+
+
+async def dead_letters(nodes):
+    return [letter for node in nodes if node.host.is_up for letter in await node.call(node.network.dead_letters)]
+
+
+@pytest.mark.parametrize(("to", "pause_s"), [(None, 0.05), (WORK, None)])
+@directed
+async def test_a_job_kills_no_more_workers_than_it_has_attempts(mesh, to, pause_s):
+    killer, a = Killer(mesh, pause_s), await mesh.node("a", durable_takeover_s=0.5)
+    workers = [await mesh.node(f"w{number}", durable_attempts=2) for number in range(4)]
+    for node in workers:
+        await hire(node, killer.on(node))
+    sender = await Sender.on(a)
+    bad, *good = await give(sender, to, [b"bad", *numbers(12)])
+    with pytest.raises(zmesh.MessageFailed, match="attempt 2"):
+        await sender.handled(bad, within_s=25.0)
+    await mesh.until(lambda: len(killer.done) == len(good), 10.0)
+    assert len(killer.deaths) in ((2,) if pause_s else (2, 3)), "a first attempt may kill before it is reported"
+    assert [letter.message_id for letter in await dead_letters(workers)] == [bad.message_id]
+
+
+@pytest.mark.parametrize("agent_id", [9, None])
+@directed
+async def test_a_job_that_runs_beside_one_that_kills_is_no_dead_letter(mesh, agent_id):
+    killer, a = Killer(mesh, 0.05), await mesh.node("a")
+    b, sender = await mesh.node("b", durable_attempts=3), await Sender.on(a)
+    await hire(b, killer.on(b), agent_id)
+    await asyncio.sleep(0.3)
+    await sender.send(WORK, b"beside", priority=zmesh.MessagePriority.HIGH)
+    bad = await sender.send(WORK, b"bad")
+    for _ in range(3):
+        await mesh.until(lambda: not b.host.is_up, 15.0)
+        await b.start()
+        await hire(b, killer.on(b), agent_id)
+    await mesh.until(lambda: killer.done and b.incidents("dead_letter"), 15.0)
+    assert bad.message_id in b.incidents("dead_letter")[0]
+    assert [letter.message_id for letter in await dead_letters([b])] == [bad.message_id]
+
+
+@directed
+async def test_a_node_that_returns_makes_no_second_dead_letter(mesh):
+    killer, a = Killer(mesh, 0.05), await mesh.node("a", durable_takeover_s=0.5, durable_attempts=1)
+    b, sender = await mesh.node("b", durable_attempts=1), await Sender.on(a)
+    await hire(b, killer.on(b), 9)
+    await give(sender, WORK, [b"bad"])
+    await hire(a, killer.on(a))
+    await mesh.until(lambda: a.incidents("dead_letter"), 10.0)
+    await b.start()
+    await hire(b, killer.on(b), 9)
+    await mesh.until(lambda: not b.statistics.durable_inbox_bytes, 5.0)
+    assert (len(await dead_letters([a, b])), killer.deaths) == (1, [b])
+
+
+@directed
+async def test_a_worker_that_leaves_uses_up_no_attempt_elsewhere(mesh):
+    a, b = await mesh.node("a", durable_attempts=1), await mesh.node("b")
+    sender = await Sender.on(a)
+    await hire(b, stuck := Worker(stuck_at=b"job"))
+    (receipt,) = await give(sender, WORK, [b"job"])
+    await mesh.until(lambda: stuck.begun, 1.0)
+    await b.leave()
+    await hire(a, Worker())
+    await sender.handled(receipt)
+
+
+@directed
+async def test_a_handler_that_raises_cancelled_error_has_failed(mesh):
+    async def work(message):
+        if message.payload == b"later":
+            await asyncio.sleep(0.01)
+        raise asyncio.CancelledError
+
+    a = await mesh.node("a", durable_attempts=2)
+    await hire(a, work)
+    sender = await Sender.on(a)
+    for receipt in await give(sender, WORK, [b"at once", b"later"]):
+        with pytest.raises(zmesh.MessageFailed, match="CancelledError"):
+            await sender.handled(receipt)

@@ -1,0 +1,195 @@
+"""Stored messages that nobody attends to.
+
+The sender of a job gives it to another agent if the first one is gone or stuck. If the sender is gone too,
+``JobTakeover`` does that in its place: it moves the job from this node's inbox to its outbox. ``WaitingMessages`` names
+the messages that still wait for an agent after that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from zmesh.core.durable import InboxRun, StreamKey
+from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.messaging.durable.inbox import SUSPENSION_S, DurableInbox
+from zmesh.messaging.durable.outbox import (
+    LOOK_S,
+    MOVED_AT_ONCE,
+    DurableOutbox,
+    GroupQueue,
+    MeshView,
+    may_overtake,
+    wanted_of,
+)
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.storage.messages import StoredRun
+
+UNATTENDED_S: Final = (
+    5.0  # for a sender to move its jobs itself, or to be found by a node that has started or was cut off
+)
+RECALL_S: Final = 3 * LOOK_S  # a sender that has asked for a stream within this time is attending to it
+WAITING_S: Final = 15.0  # messages that have waited so long for an absent agent are a problem; a restart is quicker
+REVIEW_S: Final = 2.0
+NAMED: Final = 3  # messages in the text of a problem
+
+
+class JobTakeover:
+    """Sends the jobs in the inbox to other agents, if their own agent is gone or stuck and their sender does not."""
+
+    def __init__(self, runtime: NodeRuntime, mesh: MeshView, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+        self._runtime = runtime
+        self._mesh = mesh
+        self._inbox = inbox
+        self._outbox = outbox
+        self._since: dict[StreamKey, float] = {}  # streams whose agent or sender is away, and that others could do
+        self._moving: dict[StreamKey, None] = {}
+        self._look_at = 0.0
+
+    def handle_timeout(self, now: float) -> None:
+        if now < self._look_at:
+            return
+        self._look_at = now + LOOK_S
+        before, self._since = self._since, {}
+        for stream, sender in self._inbox.shared_streams().items():
+            is_served, has_sender = self._inbox.machine.is_served(stream.to_agent), self._mesh.is_there(sender)
+            if (is_served and has_sender) or not any(self._jobs(stream, is_served=is_served, with_first=True)):
+                continue
+            since = self._since[stream] = before.get(stream, now)
+            if has_sender and stream not in before:
+                self._inbox.ask(stream)  # it may have moved them already
+            if now - since < UNATTENDED_S or stream in self._moving:
+                continue
+            if has_sender and self._is_attended(now, stream):
+                continue
+            if self._stop(now, stream):
+                self._moving[stream] = None
+                self._runtime.tasks.spawn(self._take_over(stream, is_served=is_served))
+
+    def _is_attended(self, now: float, stream: StreamKey) -> bool:
+        """Whether a sender that is there cares for a stream. It does not if it has lost the jobs with its disk."""
+        recalled_at = self._inbox.recalled_at.get(stream)
+        return self._mesh.home_of(stream.to_agent) is not None or (
+            recalled_at is not None and now - recalled_at < RECALL_S
+        )
+
+    def _stop(self, now: float, stream: StreamKey) -> bool:
+        """Suspend a stream, unless its agent makes progress."""
+        machine = self._inbox.machine
+        if self._inbox.release(now, stream) is not None:  # the handler of an agent that was closed may still run
+            return True
+        return not machine.is_served(stream.to_agent) and machine.suspend(now, stream, SUSPENSION_S)
+
+    def _jobs(
+        self, stream: StreamKey, *, is_served: bool, with_first: bool = False
+    ) -> Iterable[tuple[InboxRun, list[int]]]:
+        """The waiting runs of a stream that other agents could do, each with these agents.
+
+        ``with_first``: also the run that is handed out, of which some messages may not have begun.
+        """
+        machine, found = self._inbox.machine, dict[str, list[int]]()
+        for run in machine.unended_runs(stream) if with_first else machine.waiting_runs(stream):
+            stored = self._inbox.stored_of(run)
+            if not run.is_shared:
+                continue
+            if stored.wanted not in found:
+                found[stored.wanted] = self._workers(stored, is_served=is_served)
+            if found[stored.wanted]:
+                yield run, found[stored.wanted]
+
+    def _workers(self, stored: StoredRun, *, is_served: bool) -> list[int]:
+        try:
+            if is_served and not may_overtake(stored.wanted):
+                return []
+            workers = self._outbox.workers(stored.wanted, stored.senders[0], is_taken_over=True)
+        except msgspec.DecodeError:  # earlier versions do not say what a job was sent to
+            return []
+        others = [one for one in workers if one != stored.to_agent]
+        return [one for one in others if self._mesh.home_of(one) == self._runtime.node_id and not is_served] or others
+
+    async def _take_over(self, stream: StreamKey, *, is_served: bool) -> None:
+        """Store some jobs in the outbox, then delete them from the inbox. After a crash between, both have them."""
+        machine, stored = self._inbox.machine, []
+        try:
+            # A job that waits for its next attempt stays.
+            busy = machine.blocked_after(self._runtime.clock(), stream, 0.0) if is_served else None
+            jobs = (job for job in self._jobs(stream, is_served=is_served) if job[0].first > (busy or 0))
+            copies = [
+                (run, workers, await self._inbox.copy_of(run)) for run, workers in list(islice(jobs, MOVED_AT_ONCE))
+            ]
+            storing = {
+                run: self._outbox.take_over(copy, min(workers, key=self._outbox.work_of))
+                for run, workers, copy in copies
+                if copy is not None
+            }
+            outcomes = await asyncio.gather(*storing.values(), return_exceptions=True)
+            stored = [run for run, outcome in zip(storing, outcomes, strict=True) if not isinstance(outcome, Exception)]
+            if len(stored) == MOVED_AT_ONCE:
+                self._look_at = 0.0  # there are more
+        finally:
+            del self._moving[stream]
+            self._inbox.give_away(stream, stored)
+
+
+class WaitingMessages:
+    """Keeps a problem for each absent agent that messages in the journal have been waiting for."""
+
+    def __init__(self, incidents: IncidentLog, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+        self._incidents = incidents
+        self._inbox = inbox
+        self._outbox = outbox
+        self._since: dict[int, float] = {}  # by agent
+        self._named: list[int] = []
+        self._review_at = 0.0
+
+    def handle_timeout(self, now: float) -> None:
+        if now < self._review_at:
+            return
+        self._review_at = now + REVIEW_S
+        received, unsent = self._inbox.machine.unserved(), self._outbox.unreached()
+        self._since = {agent: self._since.get(agent, now) for agent in (*received, *unsent)}
+        overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
+        waiting = self._find(overdue.intersection(received), overdue.intersection(unsent))
+        for agent in self._named:
+            if agent not in waiting:
+                self._incidents.end(IncidentKind.MESSAGES_WAITING, source=str(agent))
+        self._named = list(waiting)
+        for agent, runs in waiting.items():
+            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=str(agent), reason=_explain(agent, runs))
+
+    def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[tuple[StoredRun, str]]]:
+        """The runs for these agents in the inbox and in the outbox, each with what it was sent to."""
+        waiting: dict[int, list[tuple[StoredRun, str]]] = {}
+        for run in self._inbox.all_stored() if received else ():
+            if run.to_agent in received:
+                waiting.setdefault(run.to_agent, []).append((run, run.wanted))
+        for run in self._outbox.all_stored() if unsent else ():
+            # Members of groups may be away, and their copies expire.
+            if run.to_agent in unsent and (run.second_text or not run.group):
+                waiting.setdefault(run.to_agent, []).append((run, run.second_text))
+        return waiting
+
+
+def _explain(agent: int, runs: list[tuple[StoredRun, str]]) -> str:
+    """``runs`` have what they were sent to, or "" for the agent itself."""
+    count = sum(len(run.senders) - run.ended_behind for run, _ in runs)
+    ids = list(islice((each for run, _ in runs for each in run.ids()), NAMED))
+    remedy = " or ".join(_remedy(agent, text) for text in islice(dict.fromkeys(text for _, text in runs), NAMED))
+    return (
+        f"durable messages on this node's disk wait for agent {agent}, which is not there ({count:,}: "
+        f"{', '.join(ids)}{', ...' if count > NAMED else ''}): start {remedy}"
+    )
+
+
+def _remedy(agent: int, text: str) -> str:
+    try:
+        wanted = wanted_of(text)
+    except msgspec.DecodeError:
+        return f"an agent with the id {agent}"
+    if isinstance(wanted, GroupQueue):
+        return f"a member of the queue {wanted.name!r} of the group {wanted.pattern!r}"
+    return f"an agent with the capability {wanted.name!r}"
