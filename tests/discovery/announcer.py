@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator
 from zmesh.core.backoff import Backoff
 from zmesh.discovery import mdns
 from zmesh.discovery.addresses import DiscoveredNode, advertised_hosts, machine_id
+from zmesh.incidents import IncidentLog
+from zmesh.process.tasks import Tasks
 
 
 def _print(event: str, **fields: object) -> None:
@@ -46,6 +48,7 @@ async def _main(mesh_id: str, node_id: str, incarnation: str, port: str, interva
         hosts=advertised_hosts("*"),
         found=found,
         failed=lambda reason: _print("failed", reason=reason),
+        tasks=Tasks(IncidentLog(lambda incident: _print("failed", reason=incident.reason))),
     )
     await discovery.start()
     _print("started", state=discovery.state, machine=machine_id())

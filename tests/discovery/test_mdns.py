@@ -18,6 +18,8 @@ from tests.integration.meshes import until
 from zmesh.discovery import mdns
 from zmesh.discovery.addresses import MAX_KNOWN, Announcement, AnnouncementTracker, DiscoveredNode, machine_id
 from zmesh.discovery.mdns import SERVICE_TYPE, MdnsDiscovery
+from zmesh.incidents import IncidentLog
+from zmesh.process.tasks import Tasks
 
 # All processes of this machine hear each other's announcements, also those of tests that run at the same time.
 MESH, OTHER_MESH = secrets.token_hex(16), secrets.token_hex(16)
@@ -48,6 +50,7 @@ class Node:
             hosts=hosts,
             found=self.found.put_nowait,
             failed=self.failed.put_nowait,
+            tasks=Tasks(IncidentLog(lambda incident: self.failed.put_nowait(incident.reason))),
             mesh="lab",
             is_alone=lambda: True,
             nearby=lambda seen: self.nearby.put_nowait(seen) if seen.mesh_id == OTHER_MESH else None,

@@ -230,3 +230,12 @@ def test_a_node_starts_again_and_again_on_a_disk_without_a_free_block(disk):
     assert keystore.is_disk_full()
     (disk / "ballast").unlink()
     assert not keystore.is_disk_full()
+
+
+def test_a_journal_whose_reserve_cannot_be_opened_still_stores(tmp_path):
+    """As in a process without free descriptors. That is no full disk."""
+    (tmp_path / "j-reserve").symlink_to(tmp_path / "nowhere" / "reserve")
+    with opened(tmp_path / "j") as journal:
+        outbox = OutboxTable(journal)
+        wait_for(lambda done: outbox.append([outgoing(1)], done))
+        assert numbers_of(journal) == [1]

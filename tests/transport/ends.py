@@ -29,6 +29,7 @@ from zmesh.incidents import Incident, IncidentLog
 from zmesh.interfaces import PeerAddress, SharedPlaneState, Transport
 from zmesh.model import now_ms
 from zmesh.process.forks import direct_descriptors
+from zmesh.process.tasks import Tasks
 from zmesh.security import Identity, Verifier
 from zmesh.statistics import Counters
 from zmesh.transport.carrier import RETRY, NodeCarrier
@@ -206,7 +207,9 @@ class End:
         callbacks = _telling(told, "welcomed", "caught up", "ended")
         key, tls = other.identity.curve_public, other.address.tls
         if self.way == "tls":
-            return self.owning(TlsConnection(self.loop, self.keys, key, tls, *callbacks)), told
+            return self.owning(
+                TlsConnection(self.loop, Tasks(IncidentLog(print)), self.keys, key, tls, *callbacks)
+            ), told
         return self.owning(UnixConnection(self.loop, self.keys, key, *callbacks)), told
 
     async def direct_to(self, other: End) -> tuple[UnixConnection | TlsConnection, list[str]]:

@@ -13,6 +13,8 @@ from tests.control.mesh import deaf_port
 from tests.integration.meshes import in_loop
 from tests.transport.ends import MOMENT_S, End, cut_all, ends, turns, until
 from zmesh.control.admission import HOLD_S
+from zmesh.incidents import IncidentLog
+from zmesh.process.tasks import Tasks
 from zmesh.transport.carrier import EXIT_S, PATIENCE_S, RETRY, STEADY_S, TLS_PATIENCE_S, PeerTransport
 from zmesh.transport.zeromq import NoMoreFiles
 
@@ -68,6 +70,7 @@ class Dialling:
             uses_unix=a.way == "unix",
             uses_tls=a.way == "tls",
             opened={},
+            tasks=Tasks(IncidentLog(print)),
             least_wait_s=least_wait_s,
         )
         a.owning(self.transport).open(b.address)

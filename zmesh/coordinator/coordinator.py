@@ -52,6 +52,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.model import check_timeout
 from zmesh.planes import NodeCredentials
 from zmesh.process.loop import finished
+from zmesh.process.tasks import Tasks
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal
 from zmesh.security.policy.order import PolicyOrder
@@ -313,7 +314,7 @@ class PeerCache:
         except KeystoreError as error:
             reason = f"the stored addresses of members cannot be read, and are written anew: {error}"
             self._tell(IncidentKind.ADDRESSES_UNREADABLE, reason)
-        self._running = asyncio.create_task(self._run(), name="zmesh peer cache")
+        self._running = Tasks(self._incidents).keep("peer cache", self._run)
 
     async def stop(self) -> None:
         """Stop dialling, and store the present members."""

@@ -37,6 +37,7 @@ from zmesh.discovery.addresses import (
     is_numeric,
     machine_id,
 )
+from zmesh.process.tasks import Tasks
 
 __all__ = ["SERVICE_TYPE", "MdnsDiscovery"]
 
@@ -74,6 +75,7 @@ class MdnsDiscovery:
         hosts: Sequence[str],
         found: Callable[[DiscoveredNode], None],
         failed: Callable[[str], None],
+        tasks: Tasks,
         mesh: str = "",
         is_alone: Callable[[], bool] = lambda: False,
         nearby: Callable[[Announcement], None] = lambda _: None,
@@ -94,7 +96,7 @@ class MdnsDiscovery:
         self._info: AsyncServiceInfo | None = None
         self._announcements = AnnouncementTracker(mesh_id, node_id, "mDNS", found, nearby, gone)
         self._resolving: set[str] = set()
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = tasks
         self._announcing: asyncio.Task[Any] | None = None
         self._asking: asyncio.Task[Any] | None = None
         self._changing = asyncio.Lock()  # ``start``, ``update_hosts`` and ``stop`` exclude one another
@@ -157,7 +159,7 @@ class MdnsDiscovery:
         # The name contains a hash of mesh and node, so checking first whether it is taken would only cost 0.7 s.
         self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
-        self._spawn(self._watch_alone())
+        self._tasks.keep("mDNS announcement", self._watch_alone)
         self._ask_anew(ASK_AGAIN.first_s)
         self._state = f"announcing on {', '.join(interfaces)}"
 
@@ -173,11 +175,10 @@ class MdnsDiscovery:
         self._state = f"announcing on {', '.join(interfaces)}"
 
     async def _close(self) -> None:
-        tasks, self._tasks = self._tasks, set()
-        tasks.discard(asyncio.current_task())  # a task that fails closes this object itself
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._tasks.close()
+        if self._announcing is not None:
+            self._announcing.cancel()
+            await asyncio.gather(self._announcing, return_exceptions=True)
         browser, self._browser = self._browser, None
         if browser is not None:
             await browser.async_cancel()
@@ -237,13 +238,13 @@ class MdnsDiscovery:
         """Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile."""
         if self._announcing is not None:
             self._announcing.cancel()
-        self._announcing = self._spawn(repetitions)
+        self._announcing = asyncio.ensure_future(repetitions)  # it is a task of zeroconf already
 
     def _ask_anew(self, pause_s: float) -> None:
         """Query other nodes, after this pause and then after growing ones."""
         if self._asking is not None:
             self._asking.cancel()
-        self._asking = self._spawn(self._keep_asking(pause_s))
+        self._asking = self._tasks.keep("mDNS queries", lambda: self._keep_asking(pause_s))
 
     async def _keep_asking(self, pause_s: float) -> None:
         while True:
@@ -263,7 +264,7 @@ class MdnsDiscovery:
             self._announcements.forget(name)
         elif name not in self._resolving:  # a running look-up will see this change
             self._resolving.add(name)
-            self._spawn(self._resolve(zeroconf, name))
+            self._tasks.spawn(self._resolve(zeroconf, name), "mDNS look-up")
 
     async def _resolve(self, core: zeroconf.Zeroconf, name: str) -> None:
         info = AsyncServiceInfo(SERVICE_TYPE, name)
@@ -289,17 +290,6 @@ class MdnsDiscovery:
             door=_number(text.get(b"door", "")),
         )
         self._announcements.consider(info.name, seen)
-
-    def _spawn(self, work: Awaitable[Any]) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = asyncio.ensure_future(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._finished)
-        return task
-
-    def _finished(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._failed(f"mDNS discovery: {type(error).__name__}: {error}")
 
 
 def _number(text: str) -> int:

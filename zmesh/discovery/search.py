@@ -171,6 +171,7 @@ class Discovery:
             hosts=self._own.hosts,
             found=self._candidates.add,
             failed=lambda reason: self._failed("mdns", reason),
+            tasks=Tasks(self._incidents),
             mesh=self._own.mesh,
             is_alone=self._is_alone,
             nearby=self._nearby,

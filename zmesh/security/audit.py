@@ -514,6 +514,9 @@ class AuditLog:
         except KeystoreError as error:
             self._tell(str(error))
             return
+        except Exception as error:  # noqa: BLE001  # reported, and tried again: the thread must not end in silence
+            self._tell(f"{error!r}, which is a bug in zmesh: please report it")
+            return
         self._pending.clear()
         self._lost = 0
         self._tell("")

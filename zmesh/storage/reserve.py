@@ -46,24 +46,26 @@ class Reserve:
             return 0
 
     def hold(self, size: int) -> bool:
-        """Hold at least so many bytes. Returns False if the disk does not have them."""
+        """Hold at least so many bytes. Returns False if the disk does not have them.
+
+        Other failures, such as a lack of file descriptors, must not keep a journal from storing.
+        """
         return self._hold(size + -size % STEP_BYTES)
 
     def _hold(self, size: int) -> bool:
+        if (held := self.held) >= size:
+            return True
         try:
             descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except OSError:
-            return False
-        try:
-            held = self.held
             try:
-                if held < size:
-                    _allocate(descriptor, held, size)
+                _allocate(descriptor, held, size)
             except OSError:
                 os.ftruncate(descriptor, held)  # a part is of no use, and would take the last block from others
-                return False
-        finally:
-            os.close(descriptor)
+                raise
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            return error.errno not in FULL
         return True
 
     def hold_up_to(self, size: int) -> None:
@@ -128,6 +130,12 @@ class JournalReserve:
             self._allowance -= size
             return True
         self._allowance = 0
+        try:
+            return self._extend(size, may_use_headroom)
+        except OSError:  # the directory was moved: the open file can still be written
+            return True
+
+    def _extend(self, size: int, may_use_headroom: bool) -> bool:
         pages, free, length = self._sizes()
         ahead = min(max(pages // 4, STEP_BYTES), MOST_AHEAD_BYTES)
         for allowance in (ahead, 0):

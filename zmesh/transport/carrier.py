@@ -24,6 +24,7 @@ import zmq
 from zmesh.core.backoff import Backoff
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import FrameReceiver, Inbound, PeerAddress, SharedPlaneState, SubscriberReceiver, Subscription
+from zmesh.process.tasks import Tasks
 from zmesh.security.keys import fingerprint_of
 from zmesh.transport.incoming import IncomingConnections
 from zmesh.transport.tls import TlsConnection, TlsListener
@@ -55,13 +56,14 @@ class PeerTransport:
         uses_unix: bool,
         uses_tls: bool,
         opened: dict[str, PeerTransport],
+        tasks: Tasks,
         least_wait_s: float = 0.0,
     ) -> None:
         """``dealer`` creates the ZeroMQ transport. Its arguments are called when that is connected and disconnected.
 
         While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
         """
-        self._opened = opened
+        self._opened, self._tasks = opened, tasks
         self._least_wait_s = least_wait_s
         self._may_use_unix, self._may_use_tls = uses_unix, uses_tls
         self._loop = loop
@@ -132,7 +134,7 @@ class PeerTransport:
                 self._direct = UnixConnection(self._loop, self._keys, public_key, *callbacks)
         if self._direct is None and self._may_use_tls and tls is not None:
             with suppress(OSError):  # there are no free file descriptors; ZeroMQ will report it
-                self._direct = TlsConnection(self._loop, self._keys, public_key, tls, *callbacks)
+                self._direct = TlsConnection(self._loop, self._tasks, self._keys, public_key, tls, *callbacks)
                 patience_s = TLS_PATIENCE_S
         if self._direct is None:
             return False
@@ -278,6 +280,7 @@ class NodeCarrier:
         self._incidents = incidents
         self._uses_unix, self._uses_tls, self._tls_socket = uses_unix, uses_tls, tls_socket
         self._opened: dict[str, PeerTransport] = {}  # by fingerprint
+        self._tasks = Tasks(incidents)  # each transport ends its own
         self._subscribers = UnixSubscribers()
         self._least_wait_s = least_wait_s
 
@@ -297,6 +300,7 @@ class NodeCarrier:
             uses_unix=self._uses_unix,
             uses_tls=self._uses_tls,
             opened=self._opened,
+            tasks=self._tasks,
             least_wait_s=self._least_wait_s,
         )
 

@@ -30,6 +30,7 @@ from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
 from zmesh.process.forks import direct_descriptors
+from zmesh.process.tasks import Tasks
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections
@@ -451,6 +452,7 @@ class TlsListener:
         self._listener = listener
         self._buffer = memoryview(bytearray(READ_BYTES))
         self._context: ListenerContext | None = None
+        self._tasks = Tasks(connections.incidents)
         self._preparing: asyncio.Task[None] | None = None
         self._greeting: dict[asyncio.Task[None], None] = {}
         self._greeted_from: Counter[str] = Counter()  # running handshakes, by address
@@ -476,7 +478,7 @@ class TlsListener:
 
     def _prepare(self) -> None:
         self._loop.remove_reader(self._listener.fileno())
-        self._preparing = self._loop.create_task(self._make_context(), name="zmesh tls listener")
+        self._preparing = self._tasks.keep("tls listener", self._make_context)
 
     async def _make_context(self) -> None:
         try:
@@ -517,7 +519,7 @@ class TlsListener:
             connection.close()
             return
         self._greeted_from[machine] += 1
-        task = self._loop.create_task(self._greet(connection, address), name="zmesh tls handshake")
+        task = self._tasks.spawn(self._greet(connection, address), "tls handshake")
         self._greeting[task] = None
         task.add_done_callback(partial(self._greeted, machine))
 
@@ -570,6 +572,7 @@ class TlsConnection:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
+        tasks: Tasks,
         keys: CurveKeys,
         listener_key: bytes,
         address: tuple[str, int],
@@ -591,8 +594,8 @@ class TlsConnection:
         is_ipv6 = ":" in address[0]
         self._socket = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, _NON_BLOCKING_TCP)
         direct_descriptors.add(self._socket.fileno())  # the process may fork before there is a stream
-        self._connecting = loop.create_task(
-            self._connect(DiallerProof(PROTOCOL, keys, listener_key), address), name="zmesh tls connection"
+        self._connecting = tasks.spawn(
+            self._connect(DiallerProof(PROTOCOL, keys, listener_key), address), "tls connection"
         )
 
     async def _connect(self, proof: DiallerProof, address: tuple[str, int]) -> None:
