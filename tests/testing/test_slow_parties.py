@@ -214,3 +214,31 @@ async def test_callbacks_and_generators_that_raise_a_cancellation_end_nothing_in
     a, _, asker = await pair(mesh, is_local=True)
     server = await a.agent(2)
     await asyncio.wait_for(asyncio.gather(a.call(serve), a.call(ask)), 1)
+
+
+# -- a policy that is undone -------------------------------------------------------------------------------------------
+
+POLICY = b'[all]\nnodes = ["a"]\nmay.do = "everything"\n[screens]\nnodes = ["b"]\nmay.subscribe-to = ["%s"]'
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("joined", ["news.home", "news.*", "queue"])
+@directed
+async def test_undoing_a_policy_brings_back_groups_and_the_last_values_of_the_time_between(mesh, joined):
+    (a, b, publisher), got = await pair(mesh), []
+
+    async def publish(allowed, key):
+        await a.call(a.network.apply_policy, POLICY % allowed)
+        await asyncio.sleep(0.5)
+        await a.call(publisher.publish, "news.home", b"", key=key)
+        await asyncio.sleep(0.5)
+
+    await a.call(a.network.retain, "news.>")
+    screen = await b.agent(2, handler=lambda message: got.append(message.key))
+    options = {"group": "news.home", "queue": "one"} if joined == "queue" else {"group": joined, "last_values": True}
+    await b.call(screen.join_group, **options)
+    await publish(b"news.>", "before")
+    await publish(b"other", "between")
+    assert got == ["before"]
+    await publish(b"news.>", "after")
+    assert got == (["before", "after"] if joined == "queue" else ["before", "between", "after"])

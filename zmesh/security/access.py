@@ -245,6 +245,11 @@ class AccessControl:
         if not self._refuse(self._own, act, target):
             raise Refused(explain_refusal(self._own, act, target))
 
+    def forbids(self, act: Act, target: str) -> bool:
+        """Whether the policy lets no agent of this node do this at other nodes. Nothing is counted."""
+        policy = self.policy
+        return policy is not None and policy.find(self._actor(policy, self._own, None), act, target) is None
+
     def check_below(self, act: Act, prefix: str) -> None:
         """Raises ``Refused`` if there is no name with this prefix to which this node may do this."""
         policy = self.policy
