@@ -73,6 +73,7 @@ class Coordination:
         self._partitions = partitions
         self._messenger, self._request_timeout_s = messenger, request_timeout_s
         self._store, self._runtime, self._links = store, plane.runtime, plane.links
+        self._mailboxes = plane.mailboxes
         self._registry, self._incidents = registry, plane.runtime.incidents
         self._thread = LoopThread(asyncio.get_running_loop())
         self._singletons: dict[str, Singleton] = {}
@@ -239,6 +240,7 @@ class Coordination:
         self._keyed[name] = keyed
         self._follow()
         agent = self._messenger.register(None, (), keyed.answer, {KEYED: name}, None, 1)
+        self._mailboxes[agent.agent_id].share()
         try:
             await keyed.begin(agent, is_resting=self._is_resting)
         except BaseException:  # the caller gets no object to use them with

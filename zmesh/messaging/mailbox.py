@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from copy import copy
@@ -100,6 +101,7 @@ class Mailbox:
         self._most_free_bytes = terms.parked_bytes.window_bytes
         self._progress_at: float | None = None  # set by ``review``, and reset when a handler returns
         self._is_busy = False  # no more handlers may start
+        self._is_shared = False
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
         self._answers = ResponseSender(agent_id, lambda: self._waiting + len(self.backlog), most_bytes)
@@ -184,7 +186,7 @@ class Mailbox:
         must finish messages before it starts others.
         """
         self._waiting += 1
-        is_lent = batch.is_of_link and self._in_hand.park(batch.creditor, batch.share)
+        is_lent = (batch.is_of_link or self._is_shared) and self._in_hand.park(batch.creditor, batch.share)
         if is_lent:
             self._lent[message._origin, message._number] = None
         elif batch.is_of_link:
@@ -466,6 +468,13 @@ class Mailbox:
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
         """Drop waiting messages that the changed policy of the mesh no longer allows."""
         self.backlog.refuse(is_allowed)
+
+    def share(self) -> None:
+        """Let the agent stand for many, such as keyed agents: only their bytes limit the handlers that wait.
+
+        These handlers return the credit of this node's own messages early too, as they do with that of a link.
+        """
+        self._concurrency, self._is_shared = sys.maxsize, True
 
     def stop_starting(self) -> None:
         """Start no more handlers, because the node leaves. New messages wait."""
