@@ -1379,12 +1379,30 @@ async def raft_transfer(context: CommandContext, to: str) -> Reports:
     yield _raft_report(await context.network.state.strong_transfer(to, timeout_s=context.timeout_s))
 
 
+_VOTER = Argument("node", "the node's name, as 'zmesh members' lists it", "NODE")
+
+
+@network_command("raft add", "let a node vote whenever it is up; another may lose its vote", _VOTER)
+async def raft_add(context: CommandContext, node: str) -> Reports:
+    yield _raft_report(await context.network.state.strong_set_voter(node, True, timeout_s=context.timeout_s))
+
+
+@network_command("raft remove", "take a node's vote away, and give it none again", _VOTER)
+async def raft_remove(context: CommandContext, node: str) -> Reports:
+    yield _raft_report(await context.network.state.strong_set_voter(node, False, timeout_s=context.timeout_s))
+
+
+@network_command("raft auto", "undo 'add' or 'remove': the mesh decides again whether a node votes", _VOTER)
+async def raft_auto(context: CommandContext, node: str) -> Reports:
+    yield _raft_report(await context.network.state.strong_set_voter(node, None, timeout_s=context.timeout_s))
+
+
 def _raft_report(status: StrongStatus) -> Report:
     fields = msgspec.to_builtins(status)
     if not status.voters:
         line = "there is no strong store yet: the first strong key, lock or election makes it"
         return Report("raft", [line], fields)
-    head = f"led by {status.leader}" if status.leader else "no leader: start the voters that are missing"
+    head = f"led by {status.leader}" if status.leader else "no leader"
     rows = [_raft_row(member, "voter", status) for member in status.voters]
     rows += [_raft_row(member, "learner", status) for member in status.learners]
     log = f"log from {status.first_index} to {status.last_index}, committed to {status.commit_index}"
@@ -1393,6 +1411,9 @@ def _raft_report(status: StrongStatus) -> Report:
         *(f"  {line}" for line in table(rows)),
         f"{status.keys:,} keys at revision {status.revision}",
         f"{log}, snapshot at {status.snapshot_index}",
+        *([f"added by 'zmesh raft add': {', '.join(status.added)}"] if status.added else []),
+        *([f"removed by 'zmesh raft remove': {', '.join(status.removed)}"] if status.removed else []),
+        *([status.absence] if status.absence else []),
     ]
     return Report("raft", lines, fields)
 

@@ -29,6 +29,8 @@ CONNECT_S: Final = 3.0
 ANSWER_S: Final = 5.0
 ASKED_AT_ONCE: Final = 100  # nodes
 NAMED_NODES: Final = 8
+UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
+WITHOUT_STORE: Final = "until then, strong keys, locks, singletons and keyed agents stand still"
 LEAST_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
@@ -106,14 +108,15 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
 
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
+    store = await strong_store(network)
     for finding in (
         *members(network),
-        *strong_store(network),
+        store,
         *ways(network),
         *local_findings(str(network.config.home)),
     ):
         yield finding
-    for finding in await problems(network):
+    for finding in await problems(network, is_store_absent=store.advice == WITHOUT_STORE):
         yield finding
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
     for incident in latest_incidents(network.past_incidents(), wanted):
@@ -137,7 +140,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
                 yield finding
 
 
-async def problems(network: AgentNetwork) -> list[Finding]:
+async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> list[Finding]:
     """Ask every node for its lasting faults. Nodes that are silent or gone are left to ``members``."""
     nodes = [node for node in network.registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
     answers: list[NodeActivity | Finding | None] = []
@@ -145,7 +148,6 @@ async def problems(network: AgentNetwork) -> list[Finding]:
         answers += await asyncio.gather(*(_ask(network, node) for node in nodes[first : first + ASKED_AT_ONCE]))
     told = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
     # ``strong_store`` says it for all nodes that lack the store together with this one.
-    is_store_absent = any(problem.kind == "strong_store_absent" for problem in network.problems())
     findings = [answer for answer in answers if isinstance(answer, Finding)]
     findings += [
         problem_finding(activity, problem)
@@ -228,6 +230,11 @@ async def other_mesh(network: AgentNetwork, address: str) -> list[Finding]:
     return [Finding(False, f"the node at {address} is of another mesh{name}", advice)]
 
 
+def _local_nodes(network: AgentNetwork) -> set[str]:
+    keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+    return {node.node_id for node in keystore.running()} if keystore.exists() else set()
+
+
 def members(network: AgentNetwork) -> list[Finding]:
     """Check which nodes are there, and which are missing. Nodes that left properly are not a fault."""
     others = [node for node in network.registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
@@ -239,11 +246,17 @@ def members(network: AgentNetwork) -> list[Finding]:
         for node in others
         if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
     ]
-    there = len(others) - len(findings)
+    up = [node.node_id for node in others if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    local = _local_nodes(network).intersection(up)
+    there = len(up) - bool(network.config.client and local)  # a command's own node stands for one that runs here
     if there:
-        findings.insert(0, Finding(True, f"this node sees {there} other{'s' if there > 1 else ''}"))
+        where = ", but none on another machine" if len(local) == len(up) else ""
+        findings.insert(0, Finding(True, f"this node sees {there} other{'s' if there > 1 else ''}{where}"))
     elif not findings:
-        addresses = " or ".join(network.info().addresses)
+        addresses = " or ".join(
+            [node_address(node) for node in others if node.node_id in local and "127.0.0." not in node.address]
+            or network.info().addresses
+        )
         advice = f"on the other machine: zmesh doctor {addresses}"
         findings.append(Finding(False, "this node has met no other node of its mesh", advice))
     shared = Counter(agent.agent_id for agent in network.registry.agents())
@@ -253,12 +266,27 @@ def members(network: AgentNetwork) -> list[Finding]:
     return findings
 
 
-def strong_store(network: AgentNetwork) -> list[Finding]:
-    """Check that strong keys, locks and singletons can be used here, if the mesh has any."""
-    if network.coordinator.status().has_majority is not False:
-        return []
-    advice = "'zmesh raft status' lists the voters: start those that are missing, or connect this machine to them"
-    return [Finding(False, "strong keys and locks cannot be used: most voters of their store are missing", advice)]
+async def strong_store(network: AgentNetwork) -> Finding:
+    """Read from the strong store, if the mesh has one. This does not create it."""
+    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    try:
+        if network.config.strong is not None:
+            await network.state.strong_items(UNUSED_PREFIX, timeout_s=timeout_s)
+            return Finding(True, "the strong store, an etcd, answers")
+        status = await network.state.strong_status(timeout_s=timeout_s)
+    except NetworkError as error:
+        return Finding(False, str(error).removesuffix("; nothing was changed"), WITHOUT_STORE)
+    if status.absence:
+        return Finding(False, status.absence, WITHOUT_STORE)
+    if not status.voters:
+        return Finding(True, "no node that this one sees knows of a strong store; its first use creates it")
+    up = {node.node_id for node in network.registry.nodes() if node.status is not NodeStatus.DISCONNECTED}
+    voters = [voter.node_id for voter in status.voters]
+    text = f"the strong store answers; its voters: {', '.join(voters)}"
+    if gone := [name for name in voters if name not in up]:
+        advice = f"start {', '.join(gone)} again; if that is not intended, type 'zmesh raft remove {gone[0]}'"
+        return Finding(False, f"{text}, of which {', '.join(gone)} cannot be reached", advice)
+    return Finding(True, text)
 
 
 def ways(network: AgentNetwork) -> list[Finding]:

@@ -82,6 +82,7 @@ class Gateway:
         self._if_silent, self._least_wait_s = if_silent, least_wait_s
         self._address, self._clock, self._thread = address, clock, LoopThread(asyncio.get_running_loop())
         self._turn = 0
+        self.is_failing = False  # whether a request has failed at a member, and none was answered since
         self.token: str | None = None  # "": the cluster has no users
         self._logins: dict[str, asyncio.Task[None]] = {}  # running logins, by the member that checks the password
         self._leaderless_since = self._leaderless_at = NEVER  # when a member first and last reported this
@@ -105,6 +106,7 @@ class Gateway:
 
     def give_up(self, endpoint: str) -> None:
         """Switch to the next member, unless another request has already done so."""
+        self.is_failing = True
         if endpoint == self._address.endpoints[self._turn % len(self._address.endpoints)]:
             self._turn += 1
 
@@ -125,6 +127,7 @@ class Gateway:
             async with asyncio.timeout(timeout_s), self._slots:
                 return await self._ask_all(path, question, min(self._attempt_s, timeout_s / 2), reasons)
         except TimeoutError:
+            self.is_failing = True
             raise MinorityPartition(f"etcd did not answer in time: {_said(reasons)}{self._if_silent}") from None
 
     async def _ask_all(self, path: str, question: bytes, attempt_s: float, reasons: Reasons) -> bytes:
@@ -177,7 +180,7 @@ class Gateway:
         last = data.rstrip().rpartition(b"\n")[2]  # a stream of requests has several lines and status 200
         if response.status != OK or last.startswith(FAILURE):
             raise self._noted(failure_of(endpoint, last), token)
-        self._leaderless_at = NEVER
+        self._leaderless_at, self.is_failing = NEVER, False
         return data
 
     async def _post(self, endpoint: str, path: str, question: bytes, token: str) -> aiohttp.ClientResponse:

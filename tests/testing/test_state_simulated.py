@@ -360,10 +360,10 @@ def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() 
             if len(starts) == 1:
                 await network.state.strong("key").put(b"")
                 await asyncio.sleep(5.0)
-                assert doctor.strong_store(network) == []
+                assert (await doctor.strong_store(network)).is_well
             else:
                 await asyncio.sleep(3.0)
-                assert [finding.is_well for finding in doctor.strong_store(network)] == [False]
+                assert not (await doctor.strong_store(network)).is_well
                 voters.extend(voter.node_id for voter in (await network.state.strong_status()).voters)
 
     async def scenario(simulation: Simulation) -> None:

@@ -135,6 +135,10 @@ def test_strong_keys_are_others(zmesh_run: Run) -> None:
         2,
         "zmesh: the strong store has one voter: start more nodes, and others become voters by themselves\n",
     )
+    code, _, said = zmesh_run("raft", "remove", "desk")
+    assert (code, "no other node that may vote" in said) == (2, True)
+    assert zmesh_run("raft", "add", "desk")[1].endswith(b"added by 'zmesh raft add': desk\n")
+    assert b"added" not in zmesh_run("raft", "auto", "desk")[1]
 
 
 def test_the_prompt_has_the_same_commands(node: tuple[Path, NodeHere]) -> None:

@@ -61,12 +61,16 @@ from zmesh.etcd import (
     end_of,
 )
 from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.process.tasks import Tasks
 from zmesh.state.channel import Channel, Service
-from zmesh.state.strong.store import ChangesGone, StrongStore
+from zmesh.state.strong.store import TIMEOUT_S, ChangesGone, StrongStore
 
 SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last renewal
+IF_SILENT: Final = "; whether a change was made is unknown"
 TRANSACTION: Final = "/v3/kv/txn"
 WATCH_RETRY_S: Final = 0.2
+CHECK_S: Final = 0.5  # between two checks of an etcd that has failed to answer
+GLANCE_S: Final = 0.25  # how long a call waits for a sign that an absent etcd is back
 
 
 class EtcdService:
@@ -85,7 +89,8 @@ class EtcdService:
     ) -> None:
         """Raises ``ConfigurationError``."""
         self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s)
-        self._incidents = incidents
+        self._incidents, self._tasks = incidents, Tasks(incidents)
+        self._checking: asyncio.Task[None] | None = None
         channel.listen(Service.RAFT, self._refuse)
         channel.listen(Service.STRONG, self._refuse)
 
@@ -94,7 +99,7 @@ class EtcdService:
             f"node {node_id} keeps strong keys in the mesh, and this node keeps them in an etcd: they do not see each "
             "other's strong keys and locks; give all nodes the same --strong"
         )
-        self._incidents.report(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
+        self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
 
     def members(self) -> Sequence[str]:
         """None: no node of the mesh holds strong keys."""
@@ -104,19 +109,24 @@ class EtcdService:
         """Nothing to start: no node has a file with strong keys."""
 
     def disconnected(self, node_id: str) -> None:
-        """Nothing to do: no request was sent to that node."""
+        """No request was sent to that node. It may come back with the right setting."""
+        self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
 
     def session_began(self, node_id: str) -> None:
         """Nothing to do: no node has the log."""
 
     def handle_timeout(self, now: float) -> None:
-        """Nothing to do: there are no timers."""
+        """Check an etcd that has failed to answer, and report whether it is absent."""
+        if self.client.gateway.is_failing and (self._checking is None or self._checking.done()):
+            self._checking = self._tasks.keep("checking etcd", self.client.check_until_answered)
+        self.client.report_absence(self._incidents, is_quiet=False)
 
     async def leave(self) -> None:
         """Nothing to hand over."""
 
     async def close(self, error: NetworkError) -> None:
         """Close the connections to etcd. Calls that still wait raise ``error``."""
+        await self._tasks.close()
         await self.client.close(error)
 
 
@@ -127,21 +137,56 @@ class EtcdStore(StrongStore):
         self, address: EtcdAddress, mesh_id: str, clock: Callable[[], float], least_wait_s: float = 0.0
     ) -> None:
         super().__init__(clock)
-        self.gateway = Gateway(address, clock, "; whether a change was made is unknown", least_wait_s)
+        self.gateway = Gateway(address, clock, IF_SILENT, least_wait_s)
         self._keys = KeySpace(mesh_id)
         self.session: Session | None = None
         self._opening = asyncio.Lock()
+        self._machines, self._least_wait_s = ", ".join(address.endpoints), least_wait_s
+        self._absence = ""
 
     @property
     def is_there(self) -> bool:
         return True
 
+    # -- absence -------------------------------------------------------------------------------------------------------
+
+    @property
+    def absence(self) -> str:
+        return self._absence if self.gateway.is_failing else ""
+
+    async def check_until_answered(self) -> None:
+        """Read with a generous timeout, so that an etcd that is only slow does not count as absent."""
+        self._absence = ""
+        while self.gateway.is_failing:
+            try:
+                await self._read_nothing(max(TIMEOUT_S, self._least_wait_s))
+            except MinorityPartition as error:
+                cause = str(error).removesuffix(IF_SILENT)
+                self._absence = f"the strong store cannot be used: start etcd on {self._machines} ({cause})"
+            except NetworkError:  # a refusal, which each call gets at once, with its reason
+                self._absence = ""
+                await asyncio.sleep(TIMEOUT_S)
+            await asyncio.sleep(CHECK_S)
+        self._absence = ""
+
+    async def _read_nothing(self, timeout_s: float) -> None:
+        await self.gateway.ask(TRANSACTION, unguarded(Txn((), (Get("~"),)), self._keys), TxnResponse, timeout_s)
+
+    async def _fail_for_absence(self) -> None:
+        """Raises ``MinorityPartition`` if etcd is known to be absent, and is not back."""
+        if absence := self.absence:
+            try:
+                await self._read_nothing(GLANCE_S)
+            except MinorityPartition:
+                raise MinorityPartition(f"{absence}; nothing was changed") from None
+
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
-        return await self._transact_unguarded(Txn((), reads), timeout_s)
+        return await self.transact(Txn((), reads), timeout_s)
 
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
+        await self._fail_for_absence()
         if is_read(txn):
             return await self._transact_unguarded(txn, timeout_s)
         deadline = self.clock() + timeout_s
@@ -212,6 +257,7 @@ class EtcdStore(StrongStore):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
+        await self._fail_for_absence()
         lease = await self._grant(ttl_s, timeout_s)
         self.held_leases.hold(lease, lost)
         return lease

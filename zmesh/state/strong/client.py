@@ -264,7 +264,7 @@ class StrongClient(StrongStore):
             return replace(status, absence=self.absence or str(error))
         choices = Seating.of(items).choices
         added, removed = (tuple(name for name in choices if choices[name] is vote) for vote in (True, False))
-        return replace(status, added=added, removed=removed)
+        return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
 
     async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
         status = await self._existing(timeout_s)
@@ -311,7 +311,7 @@ class StrongClient(StrongStore):
             raise NetworkError(
                 f"no snapshot on {', '.join(pending)} within {timeout_s:g} s; the other members have theirs"
             )
-        return await self.status(timeout_s)
+        return await self.report(timeout_s)
 
     async def transfer(self, to: str, timeout_s: float) -> StrongStatus:
         """Make this voter the leader, or for "" the one that has most of the log."""
@@ -337,7 +337,7 @@ class StrongClient(StrongStore):
             raise NetworkError(
                 f"{successor} has not taken over (leader: {now.leader or 'none'}): check {successor}, and try again"
             )
-        return now
+        return await self.report(timeout_s)
 
     async def _existing(self, timeout_s: float) -> StrongStatus:
         status = await self.status(timeout_s)
