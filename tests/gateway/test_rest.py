@@ -485,6 +485,7 @@ async def test_a_shared_value_that_is_nested_deeply_hides_no_other_values(desk):
 @at_desk
 async def test_a_huge_timeout_is_no_internal_error(desk):
     token = desk.token()
+    assert (await desk.call("POST", "/v1/request/7?timeout_s=1e308", token, b"a"))[0] in (200, 400)
     stream = desk.begin("POST", "/v1/stream/7?idle_timeout_s=1e308", token, b"a")
     assert (await stream.status(), (await stream.event())[0], (await stream.event())[0]) == (200, "item", "end")
     await stream.part()

@@ -275,7 +275,7 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     The ttl is rounded up, by a sixteenth at most. So requests that a handler makes one after the other, each with a
     little less time, share their route and their run. A timeout that is too long for the wire has 0, which is no limit.
     """
-    wanted_ms = ceil(timeout_s * 1000)
+    wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)  # a huge float would overflow
     step = 1 << max(0, wanted_ms.bit_length() - 5)
     ttl_ms = -(-wanted_ms // step) * step
     if ttl_ms > MAX_TTL_MS:
