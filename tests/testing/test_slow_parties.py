@@ -120,6 +120,23 @@ async def test_viewers_that_drop_do_not_slow_the_publisher(mesh, overflow, is_lo
     assert worker.most == 3 or overflow is Overflow.FAIL
 
 
+@pytest.mark.parametrize("concurrency", [None, 1])
+@directed
+async def test_a_crowd_of_requests_to_a_slow_agent_holds_up_no_other_agent_of_the_node(mesh, concurrency):
+    a, _, asker = await pair(mesh, is_local=True)
+    await a.agent(2, handler=Worker(5), concurrency=concurrency)
+    await a.agent(3, handler=lambda message: None)
+
+    async def ask():
+        crowd = asyncio.gather(*(asker.request(2, PICTURE) for _ in range(200)), return_exceptions=True)
+        await asyncio.gather(*(asker.request(3, PICTURE, timeout_s=1) for _ in range(10)))
+        await asker.request(3, timeout_s=1)
+        crowd.cancel()
+        await asyncio.gather(crowd, return_exceptions=True)
+
+    await a.call(ask)
+
+
 # -- an agent that does not read ---------------------------------------------------------------------------------------
 
 

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import zlib
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import islice
 from math import inf
 from typing import Final
@@ -591,9 +592,11 @@ async def flushed(plane: DataPlane, registry: Registry, timeout_s: float) -> int
         async with asyncio.timeout(timeout_s):
             for link in links:
                 link.flush()
+            for link in links:
                 if link.unacknowledged and link.is_reachable and not registry._is_gone(link.node_id):
-                    await link.acknowledged(link.next_record - 1)
-    except (TimeoutError, NetworkError):
+                    with suppress(NetworkError):  # the other peers are still waited for
+                        await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
+    except TimeoutError:
         pass  # the remaining records are counted below, and the links report them when they close
     deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.patient(CONNECTING_S))
     for link in links:  # else a peer would take for lost what a short program has received

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from typing import Final
+
+from msgspec import Struct
 
 from zmesh.core.life import LossCause
 from zmesh.errors import MessageFailed, NetworkError
@@ -14,20 +17,32 @@ from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessagePriority
 from zmesh.wire.data import NodeNote, OutcomeNote, Run
-from zmesh.wire.limits import RECORD_OVERHEAD_BYTES
+from zmesh.wire.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES
 
 HIGH: Final = int(MessagePriority.HIGH)
 LOCAL_WINDOW_BYTES: Final = 1024 * 1024  # that may wait in this process before a sender must let handlers run
+MODEST_BYTES: Final = LOCAL_WINDOW_BYTES // 4  # an agent that holds less gets messages while others hold the window
+
+
+class _Account(Struct, eq=False):
+    """The credit that one agent holds. It is the creditor of the agent's messages."""
+
+    outbox: LocalOutbox
+    agent_id: int
+    size: int = 0
+
+    def release(self, size: int) -> None:
+        self.outbox.take_back(self, size)
 
 
 class LocalOutbox(Outbox):
     """Delivers to this node's own mailboxes, in the order of sending, from a callback of the loop.
 
     It never delivers from within the sender's own call: a handler that sends would recurse, and would run inside its
-    sender's task.
+    sender's task. All agents share one window, but slow ones that hold all of it make only their own senders wait.
     """
 
-    __slots__ = ("_dispatched", "_dispatcher", "_held_bytes", "_receipts", "_runtime")
+    __slots__ = ("_accounts", "_dispatched", "_dispatcher", "_held_bytes", "_receipts", "_runtime", "_waiting_for")
 
     def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher) -> None:
         prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{runtime.node_id}:"
@@ -37,7 +52,10 @@ class LocalOutbox(Outbox):
         self._dispatcher = dispatcher
         self._dispatched = 1  # every record below this has been handed to its agent
         self._held_bytes = 0
+        self._accounts: dict[int, _Account] = {}  # of the agents that hold credit
+        self._waiting_for: Counter[int | None] = Counter()  # senders, by the agent that they send to
         self._receipts = AckWaiters(runtime.loop)
+        runtime.call_each_tick(self._let_pass)
 
     def add_numbered(self, route: Route, payload: bytes) -> None:
         """Add a request like any other record: a handler must not run inside its sender's call."""
@@ -61,11 +79,40 @@ class LocalOutbox(Outbox):
         self._runtime.statistics.messages_sent += self._dispatched - number
         for run, first in _urgent_first(runs, number):
             share = sum(map(len, run.payloads)) // len(run.payloads) + RECORD_OVERHEAD_BYTES
-            held = self._dispatcher.deliver(self, run, first, timestamp, share, self)  # which may release others
-            self._held_bytes += share * held
+            account = self._accounts.get(run.to_agent) or _Account(self, run.to_agent)
+            if held := self._dispatcher.deliver(self, run, first, timestamp, share, account):  # it may release others
+                self._count(account, share * held)
         self.refill(LOCAL_WINDOW_BYTES)  # nothing is pending now; what is held counts from here on
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
         self._receipts.acknowledge(self._dispatched)
+        if self._waiting_for:
+            self._let_pass()
+
+    def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
+        """Whether other agents hold the window. A new sender does not overtake those that wait for the same agent."""
+        is_next = is_woken or self._waiting_for[mailbox] == 1
+        return is_next and self._is_modest(mailbox) and self._base <= 0 and self.pending_bytes < FRAME_BYTES
+
+    def _is_modest(self, agent_id: int | None) -> bool:
+        account = None if agent_id is None else self._accounts.get(agent_id)
+        return agent_id is not None and (account is None or account.size < MODEST_BYTES)
+
+    def _let_pass(self, _now: float = 0.0) -> None:
+        """Wake a frame's worth of senders whose agents hold little, while others hold the window."""
+        if self._base > 0 or not self._waiters:
+            return
+        modest = {agent_id for agent_id in self._waiting_for if self._is_modest(agent_id)}
+        modest.difference_update(self.full_mailboxes)
+        room, passing = FRAME_BYTES - self.pending_bytes, []
+        for waiter in self._waiters if modest else ():
+            if room <= 0:
+                break
+            if waiter.mailbox in modest and not waiter.is_over():
+                passing.append(waiter)
+                room -= waiter.size + RECORD_OVERHEAD_BYTES
+        for waiter in passing:
+            self._waiters.discard(waiter.priority, waiter)
+            waiter.future.set_result(None)
 
     @property
     def unacknowledged(self) -> int:
@@ -95,14 +142,25 @@ class LocalOutbox(Outbox):
         Before its next message it waits until that one has been handled.
         """
         before = OVERDRAWN.get()
-        if before is None or self.budget > 0:
-            await super().wait_for_room(size, priority, mailbox)
+        if self.budget > 0:
+            return
+        if before is None:
+            await self._wait_in_line(size, priority, mailbox)
             return
         self.check_open()
         if before and priority < HIGH:
             with suppress(MessageFailed):
                 await self.handled(before)
         OVERDRAWN.set(self.next_record)
+
+    async def _wait_in_line(self, size: int, priority: int, mailbox: int | None) -> None:
+        self._waiting_for[mailbox] += 1
+        try:
+            await super().wait_for_room(size, priority, mailbox)
+        finally:
+            self._waiting_for[mailbox] -= 1
+            if not self._waiting_for[mailbox]:
+                del self._waiting_for[mailbox]
 
     async def send_item(self, route: Route, payload: bytes, correlation: int) -> None:
         """Add an item at once. The stream has its own credit, and its request may hold all the room there is."""
@@ -159,10 +217,18 @@ class LocalOutbox(Outbox):
     def credit_wanted(self) -> None:
         """Do nothing: the next delivery makes room, or the handlers that hold messages do."""
 
-    def release(self, size: int) -> None:
+    def take_back(self, account: _Account, size: int) -> None:
         """Take back ``size`` bytes from a handler or a queue."""
-        self._held_bytes -= size
+        self._count(account, -size)
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
+
+    def _count(self, account: _Account, size: int) -> None:
+        self._held_bytes += size
+        account.size += size
+        if account.size:
+            self._accounts[account.agent_id] = account
+        elif self._accounts.get(account.agent_id) is account:
+            del self._accounts[account.agent_id]
 
     def close(self, error: NetworkError) -> None:
         """Drop and count what is not delivered, because the node leaves."""

@@ -102,12 +102,16 @@ class SendQueue(ABC):
         while self.budget <= 0:
             self.check_open()
             self.flush()
-            if self.budget > (-RESERVE_BYTES if priority >= HIGH else 0):
+            if self.budget > (-RESERVE_BYTES if priority >= HIGH else 0) or self.may_pass(mailbox, is_woken=ticket > 0):
                 return
             if not ticket:
                 ticket = self._ticket = self._ticket + 1
             # A sender may be woken, and find that others have used up the credit. Then it keeps its place in the queue.
             await self._wait_for_credit(WaitingSender(priority, mailbox, size, ticket))
+
+    def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
+        """Whether a message for this agent may be appended without credit."""
+        return False
 
     async def _wait_for_credit(self, waiter: WaitingSender) -> None:
         size = waiter.size
