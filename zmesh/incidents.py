@@ -203,15 +203,14 @@ class IncidentLog:
         lasting = self._lasting.setdefault(kind, {})
         if source in lasting and (is_quiet or lasting[source].count):
             lasting[source] = replace(lasting[source], reason=reason)
-        elif is_quiet and len(lasting) < MAX_SOURCES:
-            lasting[source] = Incident(kind=str(kind), reason=reason, source=source, count=0)
         elif source in lasting or len(lasting) < MAX_SOURCES:
-            self._counts[kind] += 1
-            wall_ms, _ = message_sources.get()
+            self._counts.update(() if is_quiet else (kind,))
+            count, (wall_ms, _) = 0 if is_quiet else self._counts[kind], message_sources.get()
             lasting[source] = Incident(
-                kind=str(kind), reason=reason, source=source, count=self._counts[kind], at_ms=wall_ms(), is_lasting=True
+                kind=str(kind), reason=reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
             )
-            self._notify(lasting[source])
+            if not is_quiet:
+                self._notify(lasting[source])
 
     def end(self, kind: IncidentKind, *, source: str) -> None:
         """The fault of ``begin`` is over, if there was one. When it begins again, it is reported again."""
