@@ -114,7 +114,7 @@ class IncidentKind(enum.StrEnum):
     CLOCK_SKEW = "clock_skew"  # a write has a time far ahead of this node's clock
     DISK_SET_BACK = "disk_set_back"  # other nodes have writes of this node that its own disk lacks
     STRONG_FAILED = "strong_failed"  # this node cannot keep its copy of the strong store
-    STRONG_DAMAGED = "strong_damaged"  # this node's copy of the strong store is damaged, so the node does not vote
+    STRONG_DAMAGED = "strong_damaged"  # this node's copy of the strong store is damaged, lost or old: it does not vote
     STRONG_STORE_ABSENT = "strong_store_absent"  # the strong store cannot be used from this node
     STRONG_VOTERS_DIFFER = "strong_voters_differ"  # nodes ask for different numbers of voters
     STRONG_FOUNDER_ABSENT = "strong_founder_absent"  # no node that holds the strong store can be reached

@@ -19,6 +19,7 @@
         addresses              the last known addresses of members
         messages.sqlite        durable messages
         state.sqlite strong.sqlite   shared state
+        strong.histories       what the strong store's members have said of their disks
         *.sqlite-reserve       space for deleting on a full disk
 
 A new mesh directory is filled under another name and then renamed. So two processes that start at the same time cannot

@@ -288,7 +288,7 @@ class Seat:
         message = decode_raft(data)
         table = histories_in(data, message)
         if table is not None and self._own in table:
-            self._last_start = max(self._last_start, table[self._own][-1].start)
+            self._last_start = max(self._last_start, min(table[self._own][-1].start, UNKNOWN))
         if self.member is None:
             self._receive_outside(node_id, message, table or {})
             return True
@@ -323,12 +323,14 @@ class Seat:
             self._save_soon()
 
     def _receive_outside(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
+        if self._settings.storage is None:
+            return
         if self._damage:
             if isinstance(message, Append | SnapshotPiece):
                 self._ask_for_readmission(node_id, message.group_id)
         elif isinstance(message, Append | SnapshotPiece):
             self.begin(self._enter(node_id, message, table))
-        elif self._settings.storage is not None and self._settings.storage.exists() and self._file is None:
+        elif self._file is None and self._settings.storage.exists():
             self.begin(self._resume())  # it could not be opened before
         elif isinstance(message, VoteRequest | TimeoutNow) and (self._opening is None or self._opening.done()):
             self._wanted_until = self._clock() + WANTED_S
