@@ -98,6 +98,35 @@ async def test_a_lease_that_an_answer_leaves_out_has_not_ended(answered: int) ->
     await _served({"/v3/auth/authenticate": nothing, "/v3/kv/txn": nothing, "/v3/lease/keepalive": renew}, use)
 
 
+@in_loop
+async def test_an_etcd_that_refuses_to_serve_is_absent_until_it_answers() -> None:
+    now, is_back = 0.0, False
+
+    async def authenticate(_request: web.Request) -> web.Response:
+        return web.json_response({"token": "x"})
+
+    async def transact(_request: web.Request) -> web.Response:
+        nonlocal now
+        now += 2.0
+        if is_back:
+            return web.json_response({"header": {"revision": "1"}, "succeeded": True, "responses": [{}]})
+        return web.json_response({"code": 14, "message": "etcdserver: no leader"}, status=503)
+
+    async def use(store: EtcdStore) -> None:
+        nonlocal is_back
+        with pytest.raises(MinorityPartition):
+            await store.value("key", PATIENCE_S)
+        checking = asyncio.create_task(store.check_until_answered())
+        await until(lambda: store.absence, "the check has failed")
+        with pytest.raises(MinorityPartition, match=r"start etcd on http://127\.0\.0\.1.*nothing was changed"):
+            await store.grant(1.0, PATIENCE_S, lambda: None)
+        is_back = True
+        await checking
+        assert not store.absence
+
+    await _served({"/v3/auth/authenticate": authenticate, "/v3/kv/txn": transact}, use, lambda: now, 0.0)
+
+
 async def _served(
     answers: dict[str, Callable[[web.Request], Awaitable[web.Response]]],
     use: Callable[[EtcdStore], Awaitable[None]],

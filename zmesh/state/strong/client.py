@@ -454,16 +454,17 @@ class GroupRequests:
         send: Callable[[str, MemberRequest], None],
         members: Callable[[], Sequence[str]],
         missing: Callable[[Sequence[str]], Sequence[str]],
+        absence: Callable[[], str] = str,
     ) -> None:
         """``members`` returns the nodes that may know the leader, the likeliest first. ``send`` may lose a message.
 
         ``missing(voters)`` returns the voters that are gone if the others are no majority, and otherwise nothing.
         ``missing(())`` returns all known members if all of them are gone. A request fails at once if every member that
-        is up reports that it lacks a majority.
+        is up reports that it lacks a majority, or as soon as ``absence`` returns a reason.
         """
         self._loop, self._clock, self._send, self.members = loop, clock, send, members
         self._thread = LoopThread(loop)
-        self.missing = missing
+        self.missing, self._absence = missing, absence
         self._leader = ""
         self._tickets = count(1)
         self._attempts: dict[int, _Attempt] = {}
@@ -489,6 +490,7 @@ class GroupRequests:
         self.check_open()
         self._thread.check()
         request = GroupRequest(data, self._clock() + timeout_s, self._loop.create_future())
+        request.is_call = True
         if self._probe is not None:
             # Not at once: a program that tries again in a loop would keep the node from ever finding the leader.
             self._loop.call_soon(_fail_for_want_of_a_leader, request)
@@ -539,10 +541,17 @@ class GroupRequests:
             if self._is_closed is not None or now >= request.deadline:
                 if self._probe is None and now - request.alone_since >= ELECTION_S:
                     self._seek_leader()
-                request.future.set_exception(self._is_closed or _no_answer(request.sent > 0 or bool(self._leader)))
+                is_sent = request.sent > 0 or bool(self._leader)
+                request.future.set_exception(self._is_closed or self._absent(is_sent) or _no_answer(is_sent))
             elif not self._leader and (missing := self._missed_by_all(members, request.missed)):
                 request.future.set_exception(_majority_lost(missing, request.sent > 0))
+            elif not self._leader and request.is_call and (error := self._absent(request.sent > 0)):
+                request.future.set_exception(error)
         return [request for request in requests if not request.future.done()]
+
+    def _absent(self, is_sent: bool) -> MinorityPartition | None:
+        absence = self._absence()
+        return MinorityPartition(f"{absence}; {UNKNOWN if is_sent else 'nothing was changed'}") if absence else None
 
     def _missed_by_all(self, members: Sequence[str], missed: Mapping[str, Sequence[str]]) -> Sequence[str]:
         """The voters that are gone, if every member that is up lacks a majority."""
@@ -754,13 +763,14 @@ class GroupRequest:
     first answered that there is no leader.
     """
 
-    __slots__ = ("alone_since", "data", "deadline", "future", "missed", "patience_s", "sent", "turn")
+    __slots__ = ("alone_since", "data", "deadline", "future", "is_call", "missed", "patience_s", "sent", "turn")
 
     def __init__(self, data: bytes, deadline: float, future: asyncio.Future[bytes]) -> None:
         self.data, self.deadline, self.future = data, deadline, future
         self.sent, self.turn, self.patience_s = 0, 0, ATTEMPT.first_s
         self.missed: dict[str, Sequence[str]] = {}
         self.alone_since = NEVER
+        self.is_call = False  # else it checks whether the store is there
 
 
 class _Attempt:

@@ -320,7 +320,13 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) 
         return []
     added = [node for node in allowed if seating.is_added(node.name)]
     rank = allowed[0].rank  # nodes that are less likely to stay get no vote beside this one
-    candidates = [node for node in allowed if node in added or node.rank <= max(rank, RANKS[Tenure.UNNAMED])]
+    candidates = [
+        node
+        for node in allowed
+        if node in added
+        or node.rank <= max(rank, RANKS[Tenure.UNNAMED])
+        or seating.seniority_of_machine(node.name) < MAX_SENIORS  # a server with only workers loses no vote to a laptop
+    ]
     chosen = _one_of_each_machine(candidates, seating, count or SPREAD_VOTERS)
     if len(chosen) < FEWEST:
         first = chosen[0]
