@@ -428,8 +428,10 @@ async def test_a_tool_is_cancelled_when_its_caller_disconnects(desk):
 @at_desk
 async def test_only_the_latest_read_gets_a_message(desk):
     bob, speaker = desk.token("bob"), await desk.network.register_agent()
+    first = asyncio.ensure_future(told(desk, bob, "read", wait_s=600))
+    await asyncio.sleep(1.0)
     given_up = desk.begin("POST", "/mcp", bob, call_of("read", wait_s=600), **ACCEPT)
-    await asyncio.sleep(2.0)
+    assert await asyncio.wait_for(first, 1.0) == {"result": []}
     reading = asyncio.ensure_future(told(desk, bob, "read", wait_s=5))
     await asyncio.sleep(0.1)
     await speaker.send(zmesh.Capability("bob"), b"hi")
