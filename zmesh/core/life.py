@@ -8,6 +8,7 @@ not handled.
 from __future__ import annotations
 
 import enum
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Final, Generic, Protocol, TypeVar
@@ -132,7 +133,7 @@ class TicketQueue(PriorityQueue[W]):
         lane = self._lanes[priority]
         place = len(lane)
         if lane and lane[-1].ticket > item.ticket:
-            place = next(place for place, other in enumerate(lane) if other.ticket > item.ticket)
+            place = bisect_right(lane, item.ticket, key=lambda other: other.ticket)
         lane.insert(place, item)
         self._length += 1
 
