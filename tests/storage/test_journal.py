@@ -282,7 +282,7 @@ def test_results_reach_an_event_loop_on_its_own_thread(tmp_path: Path) -> None:
         return journal.commits, threads
 
     commits, threads = asyncio.run(main())
-    assert commits <= 3  # reading the streams, what held it up, and the thousand
+    assert commits <= 4  # reading the streams and their epochs, what held it up, and the thousand
     assert threads == {threading.current_thread().name}
     with opened(tmp_path / "j") as journal:
         assert numbers_of(journal) == list(range(1, 1001))

@@ -796,6 +796,7 @@ def ended_text(attempts: int, allowed: int) -> str:
 ATTEMPTS: Final = 10
 RETRY: Final = Backoff(0.1, 60.0)  # doubled with each failed attempt; half of the pause is random
 UNDO_WAIT_S: Final = 1.0  # after a failed commit, until its messages are requested again: the disk may be full
+ALONE_S: Final = 5.0  # how long a last attempt holds up suspects that have no attempt counted: it may take hours
 COUNTED_AT_START: Final = 4096  # messages of each stream; more than a process can have handed out without deleting them
 
 
@@ -829,6 +830,7 @@ class DurableReceiver:
         self._expiring = 0  # live runs that have an expiry
         self._suspects: dict[InboundStream, bool] = {}  # those handed out, and whether for their last attempt
         self._parked: dict[InboundStream, None] = {}  # streams that wait for them
+        self._alone_until = 0.0
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
 
@@ -1186,11 +1188,11 @@ class DurableReceiver:
             _, _, action, argument = heappop(timers)
             effects += action(now, argument)
         for agent in self._touched:
-            effects += self._deliver(agent)
+            effects += self._deliver(now, agent)
         self._touched.clear()
         return tuple(effects)
 
-    def _deliver(self, agent: ReceivingAgent) -> Iterator[DeliverRun | MakeDeadLetter]:
+    def _deliver(self, now: float, agent: ReceivingAgent) -> Iterator[DeliverRun | MakeDeadLetter]:
         while (stream := agent.next()) is not None:
             held = stream.head()
             if held is None or not self.can_deliver(stream):
@@ -1200,7 +1202,7 @@ class DurableReceiver:
                 self.wake(stream)
                 yield MakeDeadLetter(held.run, ended_text(held.attempts, self._attempts), held.attempts)
                 continue
-            if held.is_suspect and not self._admit_suspect(stream, held):
+            if held.is_suspect and not self._admit_suspect(now, stream, held):
                 continue
             stream.waiting.popleft()
             stream.out = held
@@ -1210,14 +1212,23 @@ class DurableReceiver:
             may_begin, held.may_begin = held.may_begin, True  # its next attempts are counted from now on
             yield DeliverRun(held.run, held.attempts, must_count_first=not may_begin)
 
-    def _admit_suspect(self, stream: InboundStream, held: PendingRun) -> bool:
+    def _admit_suspect(self, now: float, stream: InboundStream, held: PendingRun) -> bool:
         is_last = 0 < held.attempts == self._attempts - 1
-        # One that has its last attempt is alone, so only the first need be looked at.
-        if self._suspects and (is_last or next(iter(self._suspects.values()))):
+        has_last = next(iter(self._suspects.values()), False)  # such a one began alone, so it is the first
+        if (is_last and self._suspects) or (has_last and (held.attempts or now < self._alone_until)):
             self._parked[stream] = None
             return False
         self._suspects[stream] = is_last
+        if is_last:
+            self._alone_until = now + ALONE_S
+            self._at(self._alone_until, self._wake_parked, None)
         return True
+
+    def _wake_parked(self, _now: float = 0.0, _: None = None) -> Iterable[ReceiverEffect]:
+        parked, self._parked = self._parked, {}
+        for stream in parked:
+            self.wake(stream)
+        return ()
 
     def can_deliver(self, stream: InboundStream) -> bool:
         return stream.out is None and stream.retry_at is None and stream.suspended_until is None
@@ -1263,10 +1274,8 @@ class DurableReceiver:
             stream.out.is_out = False
             stream.out = None
         stream.agent.in_hand -= 1
-        if self._suspects.pop(stream, None) is not None and not self._suspects:
-            parked, self._parked = self._parked, {}
-            for each in parked:
-                self.wake(each)
+        if (was_last := self._suspects.pop(stream, None)) is not None and (was_last or not self._suspects):
+            self._wake_parked()
         if held is not None:
             stream.waiting.appendleft(held)
         self.wake(stream)

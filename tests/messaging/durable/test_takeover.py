@@ -9,6 +9,7 @@ import zmesh
 from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, numbers
 from tests.testing.directed import directed
+from zmesh.core.durable import ALONE_S
 from zmesh.messaging.durable.takeover import UNATTENDED_S, WAITING_S
 
 pytestmark = pytest.mark.computes
@@ -213,6 +214,23 @@ async def test_a_job_that_runs_beside_one_that_kills_is_no_dead_letter(mesh, age
     await mesh.until(lambda: killer.done and b.incidents("dead_letter"), 15.0)
     assert bad.message_id in b.incidents("dead_letter")[0]
     assert [letter.message_id for letter in await dead_letters([b])] == [bad.message_id]
+
+
+@directed
+async def test_a_last_attempt_that_takes_long_holds_up_other_agents_only_for_a_moment(mesh):
+    a = await mesh.node("a", durable_attempts=2)
+    sender, worker = await Sender.on(a), Worker(stuck_at=b"long")
+    await a.agent(9, handler=worker)
+    await sender.send(9, b"long")
+    await a.agent(11, handler=Worker(stuck_at=b"first"))
+    await sender.send(11, b"first", ttl_ms=1000)
+    await sender.send(11, b"second")
+    await asyncio.sleep(0.2)
+    await a.start()
+    await a.agent(9, handler=worker)
+    await asyncio.sleep(1.0)
+    await a.agent(11, handler=worker)
+    assert await mesh.until(lambda: worker.done == [b"second"], ALONE_S) > 1.0
 
 
 @directed

@@ -10,11 +10,8 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
-
-from msgspec.structs import astuple
 
 from zmesh.core.durable import (
     COUNTED_AT_START,
@@ -36,12 +33,13 @@ from zmesh.core.durable import (
 )
 from zmesh.core.epochs import UNKNOWN
 from zmesh.core.life import LossCause
-from zmesh.errors import JournalError, NetworkError, PeerLost, ProtocolViolation, Refused
+from zmesh.errors import JournalError, ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.messaging.durable.outbox import CACHED_BYTES, RETRY_S, MeshView, on_clock, read_payloads
+from zmesh.messaging.durable.posts import PostNotes
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
-from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
+from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, ReceivedMessage, Route
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.process.loop import called_back
 from zmesh.security.access import NOBODY, explain_refused_message
@@ -56,22 +54,17 @@ from zmesh.storage.messages import (
     part_of,
 )
 from zmesh.wire.data import (
-    MAX_ERROR_CHARS,
     MAX_POSTED,
     SEALED,
-    HandledNote,
     Kind,
     Post,
     PostNote,
     PostTerms,
     SharesNote,
-    SpanNote,
     StreamNote,
     decode_failure,
-    encode_post,
     trace_of,
 )
-from zmesh.wire.limits import INLINE_BYTES
 
 MESSAGE_BYTES: Final = 64  # what each message takes of an inbox's limit beside its payload
 MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2  # deletions; beyond it, each attempt is first written behind them
@@ -84,7 +77,6 @@ ASK_S: Final = 0.5  # between two questions to a sender about what is still to b
 MOST_OUTCOMES: Final = 10_000  # messages that were moved or replayed, and whose outcome is remembered
 SUSPENSION_S: Final = 10.0  # then they are handled without an answer: the sender may be gone for good
 STALLED_S: Final = 1.0  # a job that takes longer holds up those behind it, so other agents may have them
-TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
 NO_TERMS: Final = PostTerms(0, UNKNOWN, 0)
 
 MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``MeshView.may_reach``
@@ -1181,115 +1173,3 @@ class InboxDispatcher:
             self._is_scheduled = False
             if self._moved or self._to_give:
                 self._schedule()
-
-
-# -- answers to senders ------------------------------------------------------------------------------------------------
-
-
-class PostNotes:
-    """Tells senders which messages are kept, missing or handled, with one note to each in a turn of the loop.
-
-    A note that is lost with its connection is repeated when its Post arrives again.
-    """
-
-    def __init__(
-        self, runtime: NodeRuntime, link_to: Callable[[str], Outbox], note_here: Callable[[PostNote], None]
-    ) -> None:
-        """``note_here`` gets the notes to this node itself."""
-        self._runtime = runtime
-        self._link_to = link_to
-        self._note_here = note_here
-        self.senders: dict[bytes, str] = {}  # by journal: the node that has used it last
-        self._open: dict[bytes, PostNote] = {}
-        self._ended: dict[StreamKey, int] = {}
-
-    def kept(self, effect: Kept) -> None:
-        key = effect.stream
-        self._note(key.journal_id).kept.append(StreamNote(key.to_agent, key.priority, effect.last))
-
-    def gap(self, effect: Gap) -> None:
-        key = effect.stream
-        self._note(key.journal_id).gaps.append(StreamNote(key.to_agent, key.priority, effect.last))
-
-    def ended(self, stream: StreamKey, last: int) -> None:
-        """Report that all messages of the stream up to ``last`` have ended."""
-        self._note(stream.journal_id)
-        self._ended[stream] = last
-
-    def had(self, stream: StreamKey, last: int) -> None:
-        self._note(stream.journal_id).had.append(StreamNote(stream.to_agent, stream.priority, last))
-
-    def released(self, stream: StreamKey, last: int) -> None:
-        self._note(stream.journal_id).released.append(StreamNote(stream.to_agent, stream.priority, last))
-
-    def taken(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
-        self._note(stream.journal_id).taken.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
-
-    def gone(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
-        self._note(stream.journal_id).gone.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
-
-    def tried(self, stream: StreamKey, epoch: int, first: int, last: int, attempts: int) -> None:
-        span = SpanNote(stream.to_agent, stream.priority, epoch, first, last, attempts)
-        self._note(stream.journal_id).tried.append(span)
-
-    def handled(self, run: InboxRun, outcome: str, error: str, epoch: int) -> None:
-        """Report the outcome of messages."""
-        key, handled = run.stream, self._note(run.stream.journal_id).handled
-        for number in range(run.first, run.last + 1):
-            handled.append(HandledNote(key.to_agent, key.priority, number, outcome, error[:MAX_ERROR_CHARS], epoch))
-
-    async def heard_by(self, node_id: str) -> None:
-        """Wait until a node has the notes of earlier turns of the loop, for at most ``TELLING_S``."""
-        if node_id != self._runtime.node_id:
-            link = self._link_to(node_id)
-            with suppress(TimeoutError, NetworkError):
-                async with asyncio.timeout(TELLING_S):
-                    await link.acknowledged(link.next_record - 1)
-
-    def _note(self, journal_id: bytes) -> PostNote:
-        note = self._open.get(journal_id)
-        if note is None:
-            if not self._open:
-                self._runtime.loop.call_soon(self._send_all)
-            note = self._open[journal_id] = PostNote(journal_id)
-        return note
-
-    def _send_all(self) -> None:
-        notes, self._open = self._open, {}
-        ended, self._ended = self._ended, {}
-        for stream, last in ended.items():
-            notes[stream.journal_id].ended.append(StreamNote(stream.to_agent, stream.priority, last))
-        for note in notes.values():
-            node_id = self.senders.get(note.journal_id)
-            if node_id is not None:
-                self.send(node_id, note)
-
-    def send(self, node_id: str, note: PostNote) -> None:
-        """Send a note now."""
-        if node_id == self._runtime.node_id:
-            self._note_here(note)
-            return
-        link = self._link_to(node_id)
-        route = Route(link, Kind.POST_NOTE, 0, 0, 0, 0, 0)
-        for part in _parts(note):
-            payload = encode_post(part)
-            if len(payload) > INLINE_BYTES:
-                self._runtime.tasks.spawn(_send_large(route, payload))
-            elif link.closed is None:
-                link.append(route, payload)  # even without credit: it is small, and makes room at the sender
-
-
-async def _send_large(route: Route, payload: bytes) -> None:
-    try:
-        await route.outbox.send_large(route, payload)
-    except PeerLost:
-        return  # the Post is sent again, and answered again
-
-
-def _parts(note: PostNote) -> list[PostNote]:
-    """The note, in several parts if it would exceed ``MAX_POSTED``."""
-    journal_id, *lists = astuple(note)
-    most = max(map(len, lists))
-    if most <= MAX_POSTED:
-        return [note]
-    return [PostNote(journal_id, *(each[at : at + MAX_POSTED] for each in lists)) for at in range(0, most, MAX_POSTED)]

@@ -21,8 +21,9 @@ from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.messaging.arguments import check_agent_id, check_destination, check_terms, checked_letters
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable.inbox import DurableInbox, PostNotes, size_of
+from zmesh.messaging.durable.inbox import DurableInbox, size_of
 from zmesh.messaging.durable.outbox import DurableOutbox, MeshView, new_epoch, resent_run, text_of
+from zmesh.messaging.durable.posts import PostNotes
 from zmesh.messaging.durable.takeover import JobTakeover, WaitingMessages
 from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.message_reports import is_durable_id, report_with

@@ -8,11 +8,11 @@ the links. The receiving node answers with notes: what it keeps, and what was ha
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, islice, repeat
+from itertools import chain, repeat
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -32,11 +32,12 @@ from zmesh.core.durable import (
 from zmesh.core.epochs import UNKNOWN
 from zmesh.core.life import LossCause
 from zmesh.core.shared_work import AbsenceTracker, Reachability, SharedWork, ranges_of
-from zmesh.errors import JournalError, NetworkError, PeerLost, ProtocolViolation, UsageError
+from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
 from zmesh.incidents import IncidentKind
 from zmesh.messaging.delivery_status import Receipt
+from zmesh.messaging.durable.posts import PostQueues
 from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
-from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import KEYED
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import Capability, MessageState, message_sources
@@ -48,7 +49,6 @@ from zmesh.wire.data import (
     MAX_WANTED_CHARS,
     SEALED,
     HandledNote,
-    Kind,
     Post,
     PostedMessage,
     PostNote,
@@ -57,9 +57,7 @@ from zmesh.wire.data import (
     SpanNote,
     StreamNote,
     TracedMessage,
-    encode_post,
 )
-from zmesh.wire.limits import INLINE_BYTES
 
 CACHED_BYTES: Final = 16 * 1024 * 1024  # payloads kept in memory; others are read from the journal when they are needed
 MOVED_AT_ONCE: Final = 16  # runs that are moved to another agent, of up to 1 MiB each
@@ -433,8 +431,11 @@ class DurableOutbox:
         if last > MOST_TAKEN:
             raise ProtocolViolation("impossible_kept", f"has messages up to number {last}")
         run = next((run for run in self.machine.runs_of(to_agent, priority) if run.last >= first), None)
-        if run is None or run.first > last or (to_agent, priority) in self._taken:
-            return  # they have new numbers already
+        if (to_agent, priority) in self._taken:
+            return
+        if run is None or run.first > last:  # they are gone meanwhile, but the node has ignored those behind them
+            self._do(self.machine.hold(self._runtime.clock(), to_agent, priority, is_held=False))
+            return
         reason = (
             f"node {node_id} has durable messages from this node that this node's journal does not know: its disk was "
             "set back. The messages that it has accepted since then get new numbers, and are delivered"
@@ -699,7 +700,8 @@ class DurableOutbox:
 
     def _replace(self, before: OutboxRun, parts: list[OutboxRun]) -> None:
         """Let go of parts of a run that are stored for another agent now."""
-        stored = self._runs[before]
+        if (stored := self._runs.get(before)) is None:
+            return  # it has just expired
         node_id = "" if self._is_fresh(before) else self._mesh.home_of(before.to_agent) or stored.node
         self._receipts.forget(before._replace(first=parts[0].first))
         self._end_parts(before, [(part.first, part.last) for part in parts])
@@ -1150,96 +1152,6 @@ def resent_run(letter: StoredRun, to_agent: int, wall_ms: int, to: str = "") -> 
 
 def run_of(stored: StoredRun) -> OutboxRun:
     return OutboxRun(stored.to_agent, stored.priority, stored.first, stored.last)
-
-
-# -- Posts on their way over the links ---------------------------------------------------------------------------------
-
-
-class _PostQueue:
-    """The Posts for one node that have not left yet."""
-
-    def __init__(self) -> None:
-        self.waiting: deque[SendPost] = deque()
-        self.link: Outbox | None = None  # the one that the last Post was sent over
-        self.times_forgotten = 0  # of that link, at that time
-        self.is_busy = False
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether either side has given up the session of the last Post, so that no answer may come."""
-        link = self.link
-        return link is not None and (link.closed is not None or link.times_forgotten != self.times_forgotten)
-
-
-class PostQueues:
-    """Sends Posts to each node in order, and detects when the connection that carried them is lost."""
-
-    def __init__(
-        self,
-        runtime: NodeRuntime,
-        link_to: Callable[[str], Outbox],
-        deliver_here: Callable[[Post], None],
-        load: Callable[[SendPost, Iterable[SendPost]], Awaitable[Post | None]],
-        connection_lost: Callable[[str], None],
-    ) -> None:
-        """``connection_lost`` gets the node: Posts that were sent to it, and not answered, must be sent again."""
-        self._runtime = runtime
-        self._link_to = link_to
-        self._deliver_here = deliver_here
-        self._load = load
-        self._connection_lost = connection_lost
-        self._queues: dict[str, _PostQueue] = {}
-
-    def add(self, post: SendPost) -> None:
-        """Send a Post, after the earlier ones."""
-        queue = self._queues.setdefault(post.node_id, _PostQueue())
-        queue.waiting.append(post)
-        if not queue.is_busy:
-            queue.is_busy = True
-            self._runtime.tasks.keep("posting durable messages", partial(self._send_queue, post.node_id, queue))
-
-    def review(self) -> None:
-        """Find the connections that are over."""
-        for node_id, queue in list(self._queues.items()):
-            if queue.is_lost:
-                self._lost(node_id, queue)
-
-    def _lost(self, node_id: str, queue: _PostQueue) -> None:
-        queue.link = None
-        queue.waiting.clear()
-        self._connection_lost(node_id)
-
-    async def _send_queue(self, node_id: str, queue: _PostQueue) -> None:
-        while queue.waiting:
-            wanted = queue.waiting[0]
-            post = await self._load(wanted, islice(queue.waiting, 1, None))
-            if not queue.waiting or queue.waiting[0] is not wanted:
-                continue  # the connection was lost meanwhile
-            queue.waiting.popleft()
-            if post is not None:
-                await self._send(node_id, queue, post)
-        queue.is_busy = False
-
-    async def _send(self, node_id: str, queue: _PostQueue, post: Post) -> None:
-        if node_id == self._runtime.node_id:
-            self._deliver_here(post)
-            return
-        link = self._link_to(node_id)
-        if queue.is_lost or (queue.link is not None and queue.link is not link):
-            self._lost(node_id, queue)  # all that left over the old link is sent again, this Post too
-            return
-        queue.link, queue.times_forgotten = link, link.times_forgotten
-        payload = encode_post(post)
-        route = Route(link, Kind.POST, 0, 0, 0, 0, 0)
-        try:
-            if len(payload) > INLINE_BYTES:
-                await link.send_large(route, payload)
-            else:
-                await link.wait_for_room(len(payload))
-                link.append(route, payload)
-        except PeerLost:
-            if queue.link is link:
-                self._lost(node_id, queue)
 
 
 # -- payloads and times, for ``inbox.py`` too --------------------------------------------------------------------------

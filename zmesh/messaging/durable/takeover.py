@@ -109,6 +109,9 @@ class JobTakeover:
         except msgspec.DecodeError:  # earlier versions do not say what a job was sent to
             return []
         others = [one for one in workers if one != stored.to_agent]
+        if not may_overtake(stored.wanted):  # the jobs of one key stay together
+            chosen = self._mesh.stand_in(wanted_of(stored.wanted), stored.senders[0])
+            return [one for one in others if one == chosen] or others[:1]
         return [one for one in others if self._mesh.home_of(one) == self._runtime.node_id and not is_served] or others
 
     async def _take_over(self, stream: StreamKey, *, is_served: bool) -> None:
@@ -121,6 +124,9 @@ class JobTakeover:
             copies = [
                 (run, workers, await self._inbox.copy_of(run)) for run, workers in list(islice(jobs, MOVED_AT_ONCE))
             ]
+            for _, _, copy in copies:
+                if copy is not None and not is_served:
+                    copy.is_suspect = True  # it may have killed the last process before its attempt was counted
             storing = {
                 run: self._outbox.take_over(copy, min(workers, key=self._outbox.work_of))
                 for run, workers, copy in copies

@@ -1,0 +1,234 @@
+"""Carries durable messages over the links: ``PostQueues`` the Posts, ``PostNotes`` the answers to them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import astuple
+
+from zmesh.core.durable import Gap, InboxRun, Kept, SendPost, StreamKey
+from zmesh.errors import NetworkError, PeerLost
+from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.wire.data import (
+    MAX_ERROR_CHARS,
+    MAX_POSTED,
+    HandledNote,
+    Kind,
+    Post,
+    PostNote,
+    SpanNote,
+    StreamNote,
+    encode_post,
+)
+from zmesh.wire.limits import INLINE_BYTES
+
+TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
+
+
+# -- Posts on their way over the links ---------------------------------------------------------------------------------
+
+
+class _PostQueue:
+    """The Posts for one node that have not left yet."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[SendPost] = deque()
+        self.link: Outbox | None = None  # the one that the last Post was sent over
+        self.times_forgotten = 0  # of that link, at that time
+        self.is_busy = False
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether either side has given up the session of the last Post, so that no answer may come."""
+        link = self.link
+        return link is not None and (link.closed is not None or link.times_forgotten != self.times_forgotten)
+
+
+class PostQueues:
+    """Sends Posts to each node in order, and detects when the connection that carried them is lost."""
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        link_to: Callable[[str], Outbox],
+        deliver_here: Callable[[Post], None],
+        load: Callable[[SendPost, Iterable[SendPost]], Awaitable[Post | None]],
+        connection_lost: Callable[[str], None],
+    ) -> None:
+        """``connection_lost`` gets the node: Posts that were sent to it, and not answered, must be sent again."""
+        self._runtime = runtime
+        self._link_to = link_to
+        self._deliver_here = deliver_here
+        self._load = load
+        self._connection_lost = connection_lost
+        self._queues: dict[str, _PostQueue] = {}
+
+    def add(self, post: SendPost) -> None:
+        """Send a Post, after the earlier ones."""
+        queue = self._queues.setdefault(post.node_id, _PostQueue())
+        queue.waiting.append(post)
+        if not queue.is_busy:
+            queue.is_busy = True
+            self._runtime.tasks.keep("posting durable messages", partial(self._send_queue, post.node_id, queue))
+
+    def review(self) -> None:
+        """Find the connections that are over."""
+        for node_id, queue in list(self._queues.items()):
+            if queue.is_lost:
+                self._lost(node_id, queue)
+
+    def _lost(self, node_id: str, queue: _PostQueue) -> None:
+        queue.link = None
+        queue.waiting.clear()
+        self._connection_lost(node_id)
+
+    async def _send_queue(self, node_id: str, queue: _PostQueue) -> None:
+        while queue.waiting:
+            wanted = queue.waiting[0]
+            post = await self._load(wanted, islice(queue.waiting, 1, None))
+            if not queue.waiting or queue.waiting[0] is not wanted:
+                continue  # the connection was lost meanwhile
+            queue.waiting.popleft()
+            if post is not None:
+                await self._send(node_id, queue, post)
+        queue.is_busy = False
+
+    async def _send(self, node_id: str, queue: _PostQueue, post: Post) -> None:
+        if node_id == self._runtime.node_id:
+            self._deliver_here(post)
+            return
+        link = self._link_to(node_id)
+        if queue.is_lost or (queue.link is not None and queue.link is not link):
+            self._lost(node_id, queue)  # all that left over the old link is sent again, this Post too
+            return
+        queue.link, queue.times_forgotten = link, link.times_forgotten
+        payload = encode_post(post)
+        route = Route(link, Kind.POST, 0, 0, 0, 0, 0)
+        try:
+            if len(payload) > INLINE_BYTES:
+                await link.send_large(route, payload)
+            else:
+                await link.wait_for_room(len(payload))
+                link.append(route, payload)
+        except PeerLost:
+            if queue.link is link:
+                self._lost(node_id, queue)
+
+
+# -- answers to senders ------------------------------------------------------------------------------------------------
+
+
+class PostNotes:
+    """Tells senders which messages are kept, missing or handled, with one note to each in a turn of the loop.
+
+    A note that is lost with its connection is repeated when its Post arrives again.
+    """
+
+    def __init__(
+        self, runtime: NodeRuntime, link_to: Callable[[str], Outbox], note_here: Callable[[PostNote], None]
+    ) -> None:
+        """``note_here`` gets the notes to this node itself."""
+        self._runtime = runtime
+        self._link_to = link_to
+        self._note_here = note_here
+        self.senders: dict[bytes, str] = {}  # by journal: the node that has used it last
+        self._open: dict[bytes, PostNote] = {}
+        self._ended: dict[StreamKey, int] = {}
+
+    def kept(self, effect: Kept) -> None:
+        key = effect.stream
+        self._note(key.journal_id).kept.append(StreamNote(key.to_agent, key.priority, effect.last))
+
+    def gap(self, effect: Gap) -> None:
+        key = effect.stream
+        self._note(key.journal_id).gaps.append(StreamNote(key.to_agent, key.priority, effect.last))
+
+    def ended(self, stream: StreamKey, last: int) -> None:
+        """Report that all messages of the stream up to ``last`` have ended."""
+        self._note(stream.journal_id)
+        self._ended[stream] = last
+
+    def had(self, stream: StreamKey, last: int) -> None:
+        self._note(stream.journal_id).had.append(StreamNote(stream.to_agent, stream.priority, last))
+
+    def released(self, stream: StreamKey, last: int) -> None:
+        self._note(stream.journal_id).released.append(StreamNote(stream.to_agent, stream.priority, last))
+
+    def taken(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
+        self._note(stream.journal_id).taken.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
+
+    def gone(self, stream: StreamKey, epoch: int, first: int, last: int) -> None:
+        self._note(stream.journal_id).gone.append(SpanNote(stream.to_agent, stream.priority, epoch, first, last))
+
+    def tried(self, stream: StreamKey, epoch: int, first: int, last: int, attempts: int) -> None:
+        span = SpanNote(stream.to_agent, stream.priority, epoch, first, last, attempts)
+        self._note(stream.journal_id).tried.append(span)
+
+    def handled(self, run: InboxRun, outcome: str, error: str, epoch: int) -> None:
+        """Report the outcome of messages."""
+        key, handled = run.stream, self._note(run.stream.journal_id).handled
+        for number in range(run.first, run.last + 1):
+            handled.append(HandledNote(key.to_agent, key.priority, number, outcome, error[:MAX_ERROR_CHARS], epoch))
+
+    async def heard_by(self, node_id: str) -> None:
+        """Wait until a node has the notes of earlier turns of the loop, for at most ``TELLING_S``."""
+        if node_id != self._runtime.node_id:
+            link = self._link_to(node_id)
+            with suppress(TimeoutError, NetworkError):
+                async with asyncio.timeout(TELLING_S):
+                    await link.acknowledged(link.next_record - 1)
+
+    def _note(self, journal_id: bytes) -> PostNote:
+        note = self._open.get(journal_id)
+        if note is None:
+            if not self._open:
+                self._runtime.loop.call_soon(self._send_all)
+            note = self._open[journal_id] = PostNote(journal_id)
+        return note
+
+    def _send_all(self) -> None:
+        notes, self._open = self._open, {}
+        ended, self._ended = self._ended, {}
+        for stream, last in ended.items():
+            notes[stream.journal_id].ended.append(StreamNote(stream.to_agent, stream.priority, last))
+        for note in notes.values():
+            node_id = self.senders.get(note.journal_id)
+            if node_id is not None:
+                self.send(node_id, note)
+
+    def send(self, node_id: str, note: PostNote) -> None:
+        """Send a note now."""
+        if node_id == self._runtime.node_id:
+            self._note_here(note)
+            return
+        link = self._link_to(node_id)
+        route = Route(link, Kind.POST_NOTE, 0, 0, 0, 0, 0)
+        for part in _parts(note):
+            payload = encode_post(part)
+            if len(payload) > INLINE_BYTES:
+                self._runtime.tasks.spawn(_send_large(route, payload))
+            elif link.closed is None:
+                link.append(route, payload)  # even without credit: it is small, and makes room at the sender
+
+
+async def _send_large(route: Route, payload: bytes) -> None:
+    try:
+        await route.outbox.send_large(route, payload)
+    except PeerLost:
+        return  # the Post is sent again, and answered again
+
+
+def _parts(note: PostNote) -> list[PostNote]:
+    """The note, in several parts if it would exceed ``MAX_POSTED``."""
+    journal_id, *lists = astuple(note)
+    most = max(map(len, lists))
+    if most <= MAX_POSTED:
+        return [note]
+    return [PostNote(journal_id, *(each[at : at + MAX_POSTED] for each in lists)) for at in range(0, most, MAX_POSTED)]
