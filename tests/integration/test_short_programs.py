@@ -170,7 +170,8 @@ async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
     home: Path, monkeypatch: pytest.MonkeyPatch, is_ablated: bool
 ) -> None:
     """The epoch names ``a`` alone, and there is no time for another one. Ablation: nobody stands in for it."""
-    monkeypatch.setattr(weak_store, "EpochPlannerSettings", partial(EpochPlannerSettings, settle_s=PATIENCE_S))
+    monkeypatch.setattr("zmesh.state.epochs.EpochPlannerSettings", partial(EpochPlannerSettings, settle_s=PATIENCE_S))
+    monkeypatch.setattr("zmesh.state.epochs.EpochFollower.hand_over_to_last", lambda *_: asyncio.sleep(0))
     if is_ablated:
         monkeypatch.setattr(weak_store, "stand_ins", lambda *_: {})
     async with Mesh(home) as mesh:

@@ -14,9 +14,10 @@ from zmesh.core.anti_entropy import AntiEntropy, Copy, QuorumRefused, ReadAnswer
 from zmesh.core.crdt import SHARDS, shard_of
 from zmesh.core.placement import Epoch, NodePlace, Placement
 from zmesh.core.strong import Get, Put
+from zmesh.state.epochs import EPOCH_KEY, READY_PREFIX, EpochFollower
 from zmesh.state.levels import Quorum, QuorumOperation
 from zmesh.state.strong.client import StrongClient
-from zmesh.state.weak_store import EPOCH_KEY, READY_PREFIX, EpochFollower, QuorumAnswer, WeakStore
+from zmesh.state.weak_store import QuorumAnswer, WeakStore
 from zmesh.testing import Place, Simulation, StateSnapshot, direct, inspect_node
 from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.simulation import Main, program
@@ -117,7 +118,7 @@ def test_a_node_follows_the_epochs_though_the_strong_store_fails_once(monkeypatc
 
         monkeypatch.setattr(StrongClient, name, once)
 
-    fails_once("read", lambda reads: reads == (Get(EPOCH_KEY),))
+    fails_once("read", lambda reads: Get(EPOCH_KEY) in reads)
     fails_once("transact", lambda txn: any(isinstance(op, Put) and op.key.startswith(READY_PREFIX) for op in txn.then))
 
     async def program(network: zmesh.AgentNetwork) -> None:

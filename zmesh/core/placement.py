@@ -16,6 +16,7 @@ from msgspec import Struct
 from zmesh.core.crdt import SHARDS
 
 __all__ = [
+    "FEWEST",
     "REPLICAS",
     "Epoch",
     "EpochPlanner",
@@ -31,6 +32,7 @@ __all__ = [
 ]
 
 REPLICAS: Final = 3
+FEWEST: Final = 2  # a majority of them
 
 
 class NodePlace(NamedTuple):
@@ -53,6 +55,7 @@ class EpochPlannerSettings(Struct, frozen=True):
 
     settle_s: float = 2.0  # how long a node must be up before it gets shards
     gone_s: float = 10.0  # how long a node must be gone before others replace it: a restart moves nothing
+    fewest: int = FEWEST  # the nodes that must stay, for shards to move at once when others leave
 
 
 class EpochPlanner:
@@ -94,8 +97,14 @@ class EpochPlanner:
         named = {place.node: place for place in epoch.nodes}
         self._gone_since = {node: self._gone_since.get(node, now) for node in named if node not in places}
         staying = [places[node] for node in named if node in places and node not in leaving]
-        is_enough = majority(range(REPLICAS)) <= len(staying) < len(named)
-        if is_enough and lose_majority(holders_in(epoch.nodes), places, leaving):
+        is_shrinking = len(staying) < len(named)
+        if len(staying) < self._settings.fewest:  # there is no time for new nodes to settle
+            staying = [place for node, place in places.items() if node not in leaving]
+        if (
+            is_shrinking
+            and len(staying) >= self._settings.fewest
+            and lose_majority(holders_in(epoch.nodes), places, leaving)
+        ):
             return tuple(sorted(staying))  # now, while enough of the old holders can still be asked
         kept = [
             places.get(node, place)

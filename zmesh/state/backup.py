@@ -44,7 +44,7 @@ from zmesh.storage.files import (
 from zmesh.storage.journal import Journal, wait_for
 from zmesh.storage.messages import MESSAGES_FILE
 from zmesh.storage.raft_log import RAFT_FILE, RaftLog, StoredLog
-from zmesh.storage.shards import SHARDS_FILE
+from zmesh.storage.shards import RESTORED, SHARDS_FILE
 from zmesh.wire.strong import decode_command, encode_piece
 
 _KINDS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)
@@ -175,7 +175,7 @@ def _renew(connection: sqlite3.Connection, schema: Schema) -> None:
     if damage:
         raise Unreadable(damage[0])
     renew_id(connection)
-    mark_damaged(connection, range(schema.parts), "it was restored from a copy")
+    mark_damaged(connection, range(schema.parts), RESTORED)
     connection.execute("COMMIT")
 
 

@@ -121,8 +121,9 @@ class EtcdService:
             self._checking = self._tasks.keep("checking etcd", self.client.check_until_answered)
         self.client.report_absence(self._incidents, is_quiet=False)
 
-    async def leave(self) -> None:
-        """Nothing to hand over."""
+    async def leave(self) -> bool:
+        """Nothing to hand over: the store goes on without this node."""
+        return True
 
     async def close(self, error: NetworkError) -> None:
         """Close the connections to etcd. Calls that still wait raise ``error``."""

@@ -233,7 +233,7 @@ class Quorum(Eventual):
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
         use, shard = await self._copy(key)
-        async with self._within(timeout_s):
+        async with self._within(use, timeout_s):
             answers = await self._read_from_majority(use, key, timeout_s)
             try:
                 # read it now, since later writes on this node may not be on others yet
@@ -279,7 +279,7 @@ class Quorum(Eventual):
     ) -> list[ReadAnswer]:
         """Ask the holders, and repeat it with a new ticket until a majority has answered."""
         store, patience_s = self._store, ASK_AGAIN.first_s
-        async with self._within(timeout_s):
+        async with self._within(use, timeout_s):
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
@@ -290,24 +290,22 @@ class Quorum(Eventual):
                     await ask(ticket, epoch)
                     if store.counts_own_copy(use.number, epoch):
                         operation.add(self._own)
-                    if await self._is_done(operation, patience_s):
+                    if await self._is_done(use, operation, patience_s):
                         return operation.answers
                 finally:
                     store.forget(ticket)
                 patience_s = ASK_AGAIN.longer(patience_s)
 
     @asynccontextmanager
-    async def _within(self, timeout_s: float) -> AsyncGenerator[None, None]:
+    async def _within(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
         try:
             async with asyncio.timeout(timeout_s):
                 yield
         except TimeoutError:
-            cause: object = self._store.disk_error or "most are gone, or cut off from here"
-            if not self._store.epochs.number:
-                cause = "the strong store, which says where they are, does not answer"
+            cause: object = self._store.disk_error or self._store.why_no_quorum(use.number)
             raise MinorityPartition(f"too few replicas of this key answered within {timeout_s:g} s: {cause}") from None
 
-    async def _is_done(self, operation: QuorumOperation, patience_s: float) -> bool:
+    async def _is_done(self, use: ShardUse, operation: QuorumOperation, patience_s: float) -> bool:
         """Wait until a majority has answered. False: ask the holders again. Raises ``MinorityPartition``."""
         missing_s, looks, epochs = 0.0, 0, self._store.epochs
         while not operation.tally.is_done:
@@ -320,7 +318,10 @@ class Quorum(Eventual):
                 if looks * LOOK_S >= patience_s:
                     return False
                 if missing_s > GONE_S:
-                    raise MinorityPartition("most replicas of this key are gone, or cut off from here") from None
+                    why = self._store.why_no_quorum(use.number)
+                    raise MinorityPartition(
+                        f"most replicas of this key are gone, or cut off from here: {why}"
+                    ) from None
             # a refusal can arrive before the epoch that it names
             if max(operation.newer_epoch, epochs.number) > operation.epoch:
                 await epochs.wait_for(operation.newer_epoch)

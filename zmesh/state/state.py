@@ -550,8 +550,9 @@ class StateHost:
     async def step_down(self) -> None:
         """Let other nodes hold the shared state that this one holds. This node can still read and write it."""
         await self.weak.epochs.step_down(self._runtime.least_wait_s)
+        if await self.strong.leave():
+            await self.weak.epochs.hand_over_to_last(self._runtime.least_wait_s)
         await self.weak.epochs.close()
-        await self.strong.leave()
 
     async def leave(self) -> None:
         """Hand over the writes that only this node has, before it waits for its last acknowledgements."""

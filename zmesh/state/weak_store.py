@@ -1,8 +1,8 @@
 """The weak store: this node's copies of shards, their disk, and their placement (docs/design/10-shared-state.md).
 
 ``WeakStore`` opens when an agent first uses it, on this node or another one. It drives ``core/anti_entropy.py``, which
-synchronises the copies of all nodes. ``EpochFollower`` follows the placement of the shards on nodes, on which all nodes
-agree in the strong store.
+synchronises the copies of all nodes. ``epochs.py`` follows the placement of the shards on nodes, and ``set_back.py``
+guards against a disk that has forgotten something.
 
 A write is visible on this node at once. It is committed to the disk some milliseconds later, together with all writes
 made meanwhile, and only then sent to other nodes.
@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, zip_longest
 from pathlib import Path
-from typing import Final, Protocol, TypeGuard
+from typing import Final, Protocol
 
-import msgspec
 from msgspec.structs import replace
 
 from zmesh.core.anti_entropy import (
@@ -26,11 +25,11 @@ from zmesh.core.anti_entropy import (
     Acked,
     AntiEntropy,
     Copy,
+    Digest,
     Dropped,
     Effect,
     KeysChanged,
     Message,
-    Push,
     QuorumRefusal,
     QuorumRefused,
     ReadAnswered,
@@ -41,18 +40,10 @@ from zmesh.core.anti_entropy import (
 )
 from zmesh.core.crdt import MAX_SKEW_MS, SHARDS, Commit, Context, Dot, HybridClock, Shard, key_at, shard_of
 from zmesh.core.placement import (
-    REPLICAS,
     Epoch,
-    EpochPlanner,
-    EpochPlannerSettings,
-    MoveProgress,
     NodePlace,
     Placement,
-    holders_in,
-    lose_majority,
-    majority,
 )
-from zmesh.core.strong import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import NodeStatus
@@ -61,11 +52,13 @@ from zmesh.registry.registry import Registry
 from zmesh.security.access import AccessControl
 from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Channel, Service
-from zmesh.state.strong.store import Lock, StrongStore
+from zmesh.state.epochs import EpochFollower
+from zmesh.state.set_back import DiskHistory, IncompleteShards, NoteDisk, Told
+from zmesh.state.strong.store import StrongStore
 from zmesh.state.weak_guard import WeakGuard
 from zmesh.storage.files import JournalLoss
 from zmesh.storage.journal import Journal
-from zmesh.storage.shards import SHARDS_FILE, ShardChange, Shards
+from zmesh.storage.shards import RESTORED, SHARDS_FILE, ShardChange, Shards
 from zmesh.wire.anti_entropy import (
     decode_anti_entropy,
     decode_context,
@@ -88,9 +81,11 @@ CONNECT_S: Final = 0.1  # between two checks which connections are needed
 EXPIRE_S: Final = 1.0
 IDLE_S: Final = 60.0  # how long a shard stays unused before it is released
 FIRST_S: Final = 10.0  # how long the first reader of a shard waits for another node's copy, if one is up that has it
+CHECK_S: Final = 1.0  # how long the first writer after a restart waits for it, before it writes as a fresh replica
 CLIENT_S: Final = 10.0  # the same on a client, which has no copy of its own
 ASK_S: Final = 0.03  # between two checks whether other nodes have everything
 HAND_OVER_S: Final = 10.0  # how long a leaving node waits until those that are up have its writes; its file keeps them
+QUORUMS: Final = "quorums"  # the source of the incident while copies catch up
 MAX_TTL_S: Final = 100 * 365 * 86_400.0
 
 
@@ -140,9 +135,8 @@ class WeakStore:
         """``others_met`` waits until this node knows which other nodes there are."""
         self._access = access
         self.guard = WeakGuard(access, clock, self._dots_of)
-        self.epochs = EpochFollower(
-            strong, own, is_client, self.places, registry.incarnation_of, self._set_epoch, self.guard
-        )
+        self.epochs = EpochFollower(strong, own, is_client, self, registry.incarnation_of, self.guard, incidents)
+        self._strong = strong
         self.watchers = KeyWatchers()
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.wall_ms = wall_ms
@@ -163,8 +157,13 @@ class WeakStore:
         self._all_holders: Holders = ()  # while shards are moving, with the former holders
         self._stand_ins: Mapping[int, tuple[str, ...]] = NOBODY
         self._connected: dict[str, bool] = {}  # by node: whether the registry has listed it as up since
+        # Against a disk that was set back:
+        self._history = DiskHistory(own, self._disk, wall_ms)
+        self._incomplete = IncompleteShards(own)
+        self._is_behind = False  # by the strong store's word, until all shards have caught up
+        self._unchecked: dict[int, bool] = {}  # shards not used since the start: whether another copy was merged
+        self._own_counters: dict[int, int] = {}  # of the disk's replica, in shards that are written as a fresh one
         # Commits:
-        self._incomplete = IncompleteShards({})
         self._is_commit_due = self._is_committing = False
         self._waiting_for_commit: list[asyncio.Future[None]] = []
         self._dropped: dict[int, int] = {}
@@ -207,7 +206,9 @@ class WeakStore:
         await self._others_met()
         machine = AntiEntropy(self._own, self._disk.replica, is_ephemeral=self._disk.is_ephemeral)
         machine.restore(self._disk.shards, self._disk.last_counters)
-        self._incomplete = IncompleteShards(self._disk.incomplete)
+        self._incomplete.add(self._disk.incomplete)
+        self._history = DiskHistory(self._own, self._disk, self.wall_ms)
+        self._unchecked = dict.fromkeys(range(SHARDS) if self._history.former else (), False)
         if self._disk.shards or self._disk.last_counters:
             self._trusted_at = self._clock() + FIRST_S
         self._machine = machine
@@ -267,6 +268,8 @@ class WeakStore:
             if self._is_client or self._clock() < self._trusted_at:
                 await self._first_copy(use)
                 shard = self.shard(use)
+            if use.number in self._unchecked:
+                shard = await self._choose_replica(use)
             if self._access.policy is None:
                 use.writable = shard
         return shard
@@ -287,6 +290,20 @@ class WeakStore:
         if not use.is_synchronised and not self._is_alone(use):
             await self._first_copy(use)
             use.is_synchronised = True  # or the holders do not answer, and no better copy can be had
+        return await self._choose_replica(use) if use.number in self._unchecked else shard
+
+    async def _choose_replica(self, use: ShardUse) -> Shard:
+        """Write as a fresh replica in this run, unless other holders can tell which dots the disk's one has used."""
+        number = use.number
+        is_missing = self._history.misses_holder(number, self._places)
+        if not is_missing and not self._is_alone(use) and not use.is_synchronised:
+            await _is_synchronised(use, CHECK_S)
+        shard = self.shard(use)
+        if number in self._unchecked:
+            is_unknown = not self._unchecked.pop(number) and not self._is_alone(use)
+            if (is_missing or is_unknown) and self._history.may_write_fresh:
+                self._own_counters[number] = shard.last_counter
+                shard.continue_as(Dot(fresh_replica(self._own, self._incarnation), 0))
         return shard
 
     async def _first_copy(self, use: ShardUse) -> None:
@@ -403,13 +420,22 @@ class WeakStore:
         have.
         """
         holders = {node for group in self.quorum_groups(number) for node in group}
-        is_whole = number not in self._incomplete or holders == {self._own}
-        return self.epochs.number == epoch and self._own in holders and is_whole
+        return self.epochs.number == epoch and self._own in holders and number not in self._incomplete
 
-    def _set_epoch(self, epoch: Epoch) -> None:
+    def why_no_quorum(self, number: int) -> str:
+        """What to tell a caller for whom too few holders of a shard have answered."""
+        if not self.epochs.number:
+            return self._strong.absence or "the strong store, which says where they are, does not answer"
+        holders = dict.fromkeys(node for group in self.quorum_groups(number) for node in group)
+        if gone := [node for node in holders if not self.is_up(node)]:
+            return f"start {', '.join(gone)} again, or wait for the network"
+        return "they are busy, cut off from here, or catching up after a loss of their disks"
+
+    def set_epoch(self, epoch: Epoch) -> None:
         """Use the placement of a new epoch, instead of one on the nodes that this node sees."""
         self._epoch = epoch
         self._placement.move_to(epoch.nodes)
+        self._mend(self._incomplete)
         self._place(is_new=True)
 
     def _place(self, *, is_new: bool = False) -> None:
@@ -429,6 +455,8 @@ class WeakStore:
             staying = [place for place in places if not (self._is_leaving and place.node == self._own)]
             self._stand_ins = stand_ins(staying, holders, before)
         self._all_holders = [(*now, *then) for now, then in zip_longest(holders, before, fillvalue=())]
+        holding = {node for nodes in (*self._all_holders, *self._stand_ins.values()) for node in nodes}
+        self._history.meet(place for place in places if place.node in holding)
         number = epoch.number if epoch is not None else 0
         self._do(self._machine.place(self._clock(), number, holders, before, self._stand_ins))
         self._connect_partners()
@@ -497,8 +525,11 @@ class WeakStore:
             if isinstance(effect, Send):
                 if not self.guard.may_have(effect.node):
                     continue
-                data = encode_anti_entropy(effect.message)
-                self._channel.send(effect.node, Service.SHARDS, data, is_urgent=effect.is_urgent)
+                message = effect.message
+                for part in self._incomplete.disclaimed(message) if isinstance(message, Digest) else (message,):
+                    self._channel.send(
+                        effect.node, Service.SHARDS, encode_anti_entropy(part), is_urgent=effect.is_urgent
+                    )
             elif isinstance(effect, KeysChanged):
                 if not self._stamps.observe(effect.stamp, self.wall_ms()):
                     skew_s = MAX_SKEW_MS // 1000
@@ -509,30 +540,84 @@ class WeakStore:
             elif isinstance(effect, Synchronised):
                 self._synchronised(effect)
             elif isinstance(effect, Dropped):
-                self._dropped[effect.shard] = effect.last_counter
+                self._dropped[effect.shard] = self._own_counters.get(effect.shard, effect.last_counter)
                 self.uses[effect.shard].drop()
                 self.commit_soon()
             elif effect.ticket in self.quorum_answers:
                 self.quorum_answers[effect.ticket](effect)
 
     def _synchronised(self, effect: Synchronised) -> None:
-        use = self.uses[effect.shard]
-        if not self._was_set_back and self.copies[effect.shard].shard.was_set_back:
-            self._was_set_back = True
-            reason = (
-                "this node's files are older than its last run, as after a virtual machine was set back to a snapshot: "
-                "what it has lost of shared state comes back from other nodes. Restore copies of 'zmesh state backup' "
-                "instead"
-            )
-            self._incidents.report(IncidentKind.DISK_SET_BACK, source="", reason=reason)
+        use, shard = self.uses[effect.shard], self.copies[effect.shard].shard
+        if not self._was_set_back and shard.was_set_back:
+            self._report_set_back()
         if not use.is_synchronised:
             use.is_synchronised = True
             use.synchronised.set()
-        if self._epoch is not None:  # without an epoch, it is unknown how many other holders may have what is missing
-            holders = self._all_holders[effect.shard] if self._all_holders else ()
-            if self._incomplete.synchronised(effect.shard, effect.node, holders):
-                self._disk.mend(effect.shard)
+        if effect.shard in self._unchecked:
+            self._unchecked[effect.shard] = True
+        self._incomplete.synchronised(effect.shard, effect.node)
+        if effect.shard in self._incomplete:
+            self._mend((effect.shard,))
         self.epochs.synchronised(effect.shard, effect.node, effect.epoch)
+
+    # -- a disk that was set back --------------------------------------------------------------------------------------
+
+    def _report_set_back(self) -> None:
+        self._was_set_back = True
+        reason = (
+            "this node's files are older than its last run, as after a virtual machine was set back to a snapshot: "
+            "what it has lost of shared state comes back from other nodes. Restore copies of 'zmesh state backup' "
+            "instead"
+        )
+        self._incidents.report(IncidentKind.DISK_SET_BACK, source="", reason=reason)
+
+    def check_serial(self, witnessed: int) -> None:
+        """See ``Copies``."""
+        if self._history.is_behind(witnessed):
+            self._is_behind = True
+            self._incomplete.add(range(SHARDS))
+
+    async def next_serial(self) -> int:
+        """See ``Copies``. A disk that is behind keeps its serial, so that a restart finds it behind again."""
+        return 0 if self._is_behind or self._machine is None else await self._history.next_serial()
+
+    @property
+    def is_catching_up(self) -> bool:
+        """See ``Copies``. A copy that was restored together with the strong store is all that is left of its mesh."""
+        return self._is_behind or any(self._disk.incomplete.get(number) != RESTORED for number in self._incomplete)
+
+    def _mend(self, numbers: Iterable[int]) -> None:
+        """Let those of these incomplete shards count again that have caught up. That takes an epoch to tell."""
+        if self._epoch is None or not self._incomplete:
+            return
+        before = Placement(self._epoch.before)
+        groups = [(self._placement.holders(number), before.holders(number)) for number in range(SHARDS)]
+        for number in numbers:
+            if self._incomplete.mend(number, groups[number]):
+                self._disk.mend(number)
+        awaited = {node for number in self._incomplete for node in self._incomplete.awaited(number, groups[number])}
+        if not awaited:
+            self._is_behind = False
+            self._incidents.end(IncidentKind.DISK_SET_BACK, source=QUORUMS)
+            self.epochs.stored()
+        elif self._is_behind:
+            reason = (
+                "this node's disk is empty, or older than its last run, so it does not count for QUORUM until it has "
+                f"caught up with {', '.join(sorted(awaited))}: start them. If one is lost for good, start a new node "
+                "of its name; what only it had is lost"
+            )
+            self._incidents.begin(IncidentKind.DISK_SET_BACK, source=QUORUMS, reason=reason)
+
+    def _to_store(self, number: int, commit: Commit) -> Commit:
+        """A commit with the counter of the disk's own replica, which the next start goes on with."""
+        if number not in self._own_counters:
+            return commit
+        if commit.last_counter:
+            self._history.wrote_fresh()
+        if (known := commit.context.last_of(self._disk.replica)) > self._own_counters[number]:
+            self._own_counters[number] = known
+            self._report_set_back()
+        return commit._replace(last_counter=self._own_counters[number])
 
     # -- quorums -------------------------------------------------------------------------------------------------------
 
@@ -585,6 +670,7 @@ class WeakStore:
             return
         self._dropped, self._is_committing, began = {}, True, self._loop.time()
         waiting, self._waiting_for_commit = self._waiting_for_commit, []
+        commits = {number: self._to_store(number, commit) for number, commit in commits.items()}
         self._disk.store(commits, dropped, lambda error: self._stored(commits, dropped, waiting, began, error))
 
     def _stored(
@@ -614,6 +700,7 @@ class WeakStore:
         for number in commits:
             self._do(self._machine.committed(self._clock(), number))
         _release(waiting)
+        self.epochs.stored()
         # for the writes that were made during the commit
         self.commit_soon(max(0.0, began + COMMIT_S - self._loop.time()))
 
@@ -776,44 +863,17 @@ class KeyWatchers:
             event.set()
 
 
-class IncompleteShards:
-    """Shards whose copy lacks writes that this node had acknowledged, because its file was damaged or restored.
-
-    Such a copy does not count for quorums until it has been synchronised with enough other holders that every quorum
-    contains at least one of them.
-    """
-
-    def __init__(self, shards: Iterable[int]) -> None:
-        # by shard: the holders that it was synchronised with
-        self._read: dict[int, dict[str, None]] = {shard: {} for shard in shards}
-
-    def __contains__(self, shard: int) -> bool:
-        return shard in self._read
-
-    def has(self, message: Message) -> TypeGuard[ReadRequest | Push]:
-        """Whether a message is a quorum request for one of these shards."""
-        return isinstance(message, ReadRequest | Push) and message.shard in self
-
-    def synchronised(self, shard: int, node: str, holders: Sequence[str]) -> bool:
-        """Note that the copy now has everything that ``node`` had. Returns whether the shard is complete again."""
-        read = self._read.get(shard)
-        if read is None:
-            return False
-        read[node] = None
-        if len(read) <= len(holders) - majority(holders):
-            return False
-        del self._read[shard]
-        return True
-
-
 # -- the disk ----------------------------------------------------------------------------------------------------------
 
 ID_CHARS: Final = 8
 
-Told = Callable[[Exception | None], None]
+
+def fresh_replica(node_id: str, incarnation: int) -> str:
+    """The name of a replica that only one run of a node writes as."""
+    return f"{node_id}~{incarnation:x}"
 
 
-class ShardsDisk(Protocol):
+class ShardsDisk(NoteDisk, Protocol):
     """Stores this node's copies. ``shards`` and ``last_counters`` have the contents that it had when it was opened."""
 
     replica: str  # the name under which this node writes
@@ -849,7 +909,7 @@ class MemoryDisk:
     """The ``ShardsDisk`` of a client: it stores nothing, so each start of the client is a new replica."""
 
     def __init__(self, node_id: str, incarnation: int) -> None:
-        self.replica = f"{node_id}~{incarnation:x}"
+        self.replica, self.note = fresh_replica(node_id, incarnation), b""
         self.is_ephemeral = True
         self.shards: dict[int, Shard] = {}
         self.last_counters: dict[int, int] = {}
@@ -857,6 +917,9 @@ class MemoryDisk:
 
     def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], told: Told) -> None:
         asyncio.get_running_loop().call_soon(told, None)
+
+    def keep_note(self, note: bytes, told: Told) -> None:
+        told(None)
 
     def mend(self, shard: int) -> None:
         """See ``ShardsDisk``. No shard is ever incomplete."""
@@ -877,6 +940,7 @@ class FileDisk:
             self._file = Shards(self._journal)
             self.replica = f"{node_id}~{self._journal.journal_id.hex()[:ID_CHARS]}"
             self.incomplete: Mapping[int, str] = self._file.incomplete
+            self.note = self._file.note
             self.shards: dict[int, Shard] = {}
             self.last_counters: dict[int, int] = {}
             for number in range(SHARDS):
@@ -893,6 +957,12 @@ class FileDisk:
             for number, last_counter in dropped.items():
                 self._file.drop(number, encode_context(Context(), last_counter))
             self._file.store(changes_of(commits), lambda _, error: told(error))
+        except JournalError as error:
+            told(error)
+
+    def keep_note(self, note: bytes, told: Told) -> None:
+        try:
+            self._file.keep_note(note, lambda _, error: told(error))
         except JournalError as error:
             told(error)
 
@@ -940,224 +1010,3 @@ def changes_of(commits: Mapping[int, Commit]) -> list[ShardChange]:
         )
         for number, commit in commits.items()
     ]
-
-
-# -- placement epochs --------------------------------------------------------------------------------------------------
-
-EPOCH_KEY: Final = "~placement"
-READY_PREFIX: Final = "~ready/"
-LEAVING_PREFIX: Final = "~leaving/"
-PLANNER_LOCK: Final = "~mover/"
-LOOK_S: Final = 0.5
-ANSWER_S: Final = 5.0
-TTL_S: Final = 10.0
-STEP_DOWN_S: Final = 3.0  # how long a leaving node waits until others hold its shards, if they need to
-STEP_S: Final = 0.05  # between two checks whether they do
-MAX_FORGOTTEN: Final = 100  # notes of former holders to delete in one transaction
-
-_encode_epoch = msgspec.msgpack.Encoder().encode
-_decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
-
-
-class EpochFollower:
-    """Follows the placement epochs in the strong store. One node at a time also plans and writes them.
-
-    Before the first epoch, a node places shards on the nodes that it sees (epoch 0). That is good enough for values
-    that converge. It is not for quorums, since each side of a partition would have a quorum of its own. So the first
-    quorum operation creates an epoch.
-    """
-
-    def __init__(
-        self,
-        strong: StrongStore,
-        own: str,
-        is_client: bool,
-        places: Callable[[], Sequence[NodePlace]],
-        incarnation_of: Callable[[str], int],
-        begin: Callable[[Epoch], None],
-        guard: WeakGuard,
-    ) -> None:
-        """``places`` returns the nodes that are up and may hold shards. ``begin`` is called with each new epoch."""
-        self._guard, self._incarnation_of = guard, incarnation_of
-        self._strong, self._own, self._is_client, self._places, self._begin = strong, own, is_client, places, begin
-        self._tasks: list[asyncio.Task[None]] = []
-        self._news = asyncio.Event()  # set when the next epoch begins
-        self._progress: MoveProgress | None = None
-        self._epoch: Epoch | None = None
-        self._is_closed = False
-
-    def start(self) -> None:
-        """Start to follow the epochs, unless the node leaves already."""
-        if not self._is_closed:
-            loop = asyncio.get_running_loop()
-            self._tasks = [loop.create_task(self._follow(), name="zmesh placement")]
-            if not self._is_client:
-                self._tasks.append(loop.create_task(self._plan(), name="zmesh epoch planner"))
-
-    async def close(self) -> None:
-        """Stop following the epochs."""
-        self._is_closed = True
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    @property
-    def number(self) -> int:
-        """The number of the present epoch, or 0 if there is none."""
-        return self._epoch.number if self._epoch is not None else 0
-
-    async def wait_for(self, number: int) -> None:
-        """Wait for this epoch or a later one."""
-        while self.number < number:
-            await self._news.wait()
-
-    async def wait_for_first(self, timeout_s: float) -> int:
-        """The present epoch's number. If there is none yet, begin the first one. Raises ``MinorityPartition``."""
-        if self._epoch is None:
-            places = tuple(sorted(self._places()))
-            if not places:
-                raise MinorityPartition("no node that holds shared state is in the mesh now")
-            if self._guard.may_keep(self._own):
-                await self.write(None, Epoch(1, places), timeout_s)
-            # this read creates the strong store, and a node that may hold shards then writes the epoch: see ``_plan``
-            else:
-                await self._strong.read((Get(EPOCH_KEY),), timeout_s)
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await self.wait_for(1)
-            except TimeoutError:
-                raise MinorityPartition("no node said in time which nodes hold shared state") from None
-        return self.number
-
-    async def _follow(self) -> None:
-        while True:
-            if self._strong.is_there:
-                with suppress(NetworkError):  # cut off, or too far behind: start again
-                    done = await self._strong.read((Get(EPOCH_KEY),), ANSWER_S)
-                    found = done.answers[0]
-                    if not isinstance(found, int):
-                        self._take(found.items)
-                    async with aclosing(self._strong.watch(Get(EPOCH_KEY), done.revision + 1)) as watch:
-                        async for changes in watch:
-                            self._take(changes)
-            await asyncio.sleep(LOOK_S)
-
-    def _take(self, changes: Sequence[KeyValue]) -> None:
-        for change in changes:
-            epoch = _decode_epoch(change.value) if change.version else None
-            if epoch is None or epoch.number <= self.number:
-                continue
-            self._epoch = epoch
-            moves = zip(Placement(epoch.before).all_holders(), Placement(epoch.nodes).all_holders(), strict=True)
-            self._progress = MoveProgress(self._own, epoch.number, list(moves))
-            if self._progress.is_done:
-                self._say_ready(epoch)
-            self._begin(epoch)  # this may call ``synchronised`` at once
-            news, self._news = self._news, asyncio.Event()
-            news.set()
-
-    def synchronised(self, shard: int, node: str, epoch: int) -> None:
-        """Note that this node has all data that ``node`` had of a shard when it knew this epoch."""
-        if self._progress is not None and self._progress.synchronised(shard, node, epoch) and self._epoch is not None:
-            self._say_ready(self._epoch)
-
-    def _say_ready(self, epoch: Epoch) -> None:
-        """Tell the other nodes, through the strong store, that this one has all shards that it should hold."""
-        if any(place.node == self._own for place in epoch.nodes):
-            self._tasks.append(asyncio.get_running_loop().create_task(self._write_ready(epoch.number)))
-
-    async def _write_ready(self, number: int) -> None:
-        while self.number == number:
-            with suppress(NetworkError):
-                ready = Put(f"{READY_PREFIX}{self._own}", str(number).encode())
-                await self._strong.transact(Txn((), (ready,)), ANSWER_S)
-                return
-            await asyncio.sleep(LOOK_S)
-
-    async def _plan(self) -> None:
-        """While this node holds the planner's lock, begin each next epoch when it is due."""
-        while True:
-            await asyncio.sleep(LOOK_S)
-            if not self._guard.may_keep(self._own):
-                continue
-            if self._epoch is None:
-                # on behalf of nodes that may not hold shards, and therefore cannot begin it
-                if not self._guard.is_open and self._strong.is_there:
-                    with suppress(NetworkError):
-                        await self.write(None, Epoch(1, tuple(sorted(self._places()))), ANSWER_S)
-                continue
-            with suppress(NetworkError):
-                async with Lock(self._strong, PLANNER_LOCK, TTL_S, None, b"") as lock:
-                    planner = EpochPlanner(EpochPlannerSettings())
-                    while lock.is_held:
-                        await self._begin_next(planner)
-                        await asyncio.sleep(LOOK_S)
-
-    async def _begin_next(self, planner: EpochPlanner) -> None:
-        ready, noted = await self._numbers(READY_PREFIX), await self._numbers(LEAVING_PREFIX)
-        epoch = self._epoch
-        following = planner.next_epoch(self._strong.clock(), epoch, self._places(), ready, self._leaving(noted))
-        if following is None and epoch is not None:
-            await self._forget_others(epoch, ready, noted)
-        elif following is not None and epoch is not None and await self.write(epoch, following, ANSWER_S):
-            logger.info("shared state is on %s now", ", ".join(place.node for place in following.nodes))
-
-    async def _forget_others(self, epoch: Epoch, ready: Iterable[str], noted: Iterable[str]) -> None:
-        """Delete the notes of nodes that no longer hold shards."""
-        names = {place.node for place in (*epoch.nodes, *epoch.before)}
-        keys = [f"{READY_PREFIX}{node}" for node in ready if node not in names]
-        keys += [f"{LEAVING_PREFIX}{node}" for node in noted if node not in names]
-        if keys:
-            await self._strong.transact(Txn((_is_still(epoch),), tuple(map(Delete, keys[:MAX_FORGOTTEN]))), ANSWER_S)
-
-    async def _numbers(self, prefix: str) -> dict[str, int]:
-        """The numbers that nodes have written under a prefix, by node."""
-        items, _ = await self._strong.items(prefix, ANSWER_S)
-        return {item.key.removeprefix(prefix): int(item.value) for item in items}
-
-    # -- leaving -------------------------------------------------------------------------------------------------------
-
-    async def step_down(self, least_wait_s: float) -> None:
-        """Wait until this node can leave without any shard losing the majority of its holders.
-
-        Of several nodes that leave at the same time, each takes into account those that have announced it before.
-        """
-        if self._epoch is None or self._is_client or not self.is_enough_without([self._own]):
-            return
-        planner = EpochPlanner(EpochPlannerSettings())
-        with suppress(NetworkError, TimeoutError):
-            async with asyncio.timeout(max(STEP_DOWN_S, least_wait_s)):
-                note = Put(f"{LEAVING_PREFIX}{self._own}", str(self._incarnation_of(self._own)).encode())
-                await self._strong.transact(Txn((), (note,)), ANSWER_S)
-                while self._must_hand_over(self._leaving(await self._numbers(LEAVING_PREFIX))):
-                    await self._begin_next(planner)
-                    await asyncio.sleep(STEP_S)
-
-    def _leaving(self, noted: Mapping[str, int]) -> list[str]:
-        """The nodes that have announced since their last start that they leave."""
-        return [node for node, run in noted.items() if run == self._incarnation_of(node)]
-
-    def is_enough_without(self, leaving: Container[str]) -> bool:
-        """Whether enough nodes are up, apart from those in ``leaving``, to hold all shards."""
-        return sum(place.node not in leaving for place in self._places()) >= majority(range(REPLICAS))
-
-    def _must_hand_over(self, leaving: Container[str]) -> bool:
-        """Whether others should take over shards of this node before it leaves, and enough of them are up."""
-        epoch = self._epoch
-        if epoch is None or not self.is_enough_without(leaving):
-            return False
-        there = {place.node for place in self._places()}
-        groups = [group for group in (*holders_in(epoch.nodes), *holders_in(epoch.before)) if self._own in group]
-        return lose_majority(groups, there, leaving)
-
-    async def write(self, present: Epoch | None, following: Epoch, timeout_s: float) -> bool:
-        """Write the next epoch, unless another node was quicker."""
-        change = Txn((_is_still(present),), (Put(EPOCH_KEY, _encode_epoch(following)),))
-        return (await self._strong.transact(change, timeout_s)).succeeded
-
-
-def _is_still(epoch: Epoch | None) -> Compare:
-    """The condition that no other epoch has begun."""
-    if epoch is None:
-        return Compare(EPOCH_KEY, CompareTarget.VERSION, Relation.EQUAL, 0)
-    return Compare(EPOCH_KEY, CompareTarget.VALUE, Relation.EQUAL, _encode_epoch(epoch))

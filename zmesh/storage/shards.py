@@ -22,6 +22,7 @@ from zmesh.storage.files import (
 from zmesh.storage.journal import BulkStatement, DependentWrites, Done, Journal
 
 SHARDS: Final = 64
+RESTORED: Final = "it was restored from a copy"  # a reason in ``incomplete``
 
 _ITEMS_TABLE: Final = (
     "CREATE TABLE items (place BLOB PRIMARY KEY, blob BLOB NOT NULL, checksum INTEGER NOT NULL) WITHOUT ROWID"
@@ -69,6 +70,15 @@ class Shards:
         self._journal = journal
         self._chain = DependentWrites(journal)
         self.incomplete = journal.run(lambda connection: read_marks(connection, SHARDS))
+        self.note = journal.run(_read_note)  # see ``keep_note``; empty if there is none, or it is damaged
+
+    def keep_note(self, note: bytes, done: Done[None] | None = None) -> None:
+        """Replace a few bytes that the node keeps about the file itself. Versions without them leave them alone."""
+
+        def write(connection: sqlite3.Connection) -> None:
+            connection.execute("INSERT OR REPLACE INTO meta VALUES ('note', ?, ?)", (note, crc32(note)))
+
+        self._journal.submit(write, done)
 
     def store(self, changes: Iterable[ShardChange], done: Done[None] | None = None) -> None:
         """Store changes of any number of shards, all or none."""
@@ -126,6 +136,11 @@ class Shards:
             else:
                 items[place[1:].decode()] = blob
         return StoredShard(context, items)
+
+
+def _read_note(connection: sqlite3.Connection) -> bytes:
+    rows = connection.execute("SELECT value, checksum FROM meta WHERE name = 'note'")
+    return next((value for value, checksum in rows if isinstance(value, bytes) and crc32(value) == checksum), b"")
 
 
 def _first(shard: int) -> bytes:

@@ -31,9 +31,9 @@ from zmesh.core.raft import (
 )
 from zmesh.core.strong import KeyValueStore, SnapshotLoader, StoreSnapshot
 from zmesh.errors import JournalError, KeystoreError, check
+from zmesh.state.set_back import Told as ShardsTold
 from zmesh.state.strong.disk import Told
 from zmesh.state.weak_store import ID_CHARS, changes_of, restore
-from zmesh.state.weak_store import Told as ShardsTold
 from zmesh.storage.files import JOURNAL_ID_BYTES, JournalLoss
 from zmesh.storage.journal import IDLE_S, Done, JournalTask, Row, Sink
 from zmesh.storage.messages import MESSAGES_FILE
@@ -427,12 +427,16 @@ class SimulatedShardsDisk:
         self.replica = f"{node_id}~{self._log.records[0][0]}"
         self.shards: dict[int, Shard] = {}
         self.last_counters: dict[int, int] = {}
+        self.note = b""
         self._load()
 
     def _load(self) -> None:
         contexts: dict[int, bytes] = {}
         items: dict[int, dict[str, bytes]] = {}
         for shard, context, rows in self._log.records[1:]:
+            if shard is None:
+                self.note = context
+                continue
             contexts[shard] = context
             there = items.setdefault(shard, {}) if rows is not None else items.pop(shard, {})
             for key, blob in (rows or {}).items():
@@ -447,10 +451,16 @@ class SimulatedShardsDisk:
         gone = [[shard, encode_context(Context(), last_counter), None] for shard, last_counter in dropped.items()]
         changes = [[change.shard, change.context, change.items] for change in changes_of(commits)]
 
+        self._submit([*gone, *changes], told)
+
+    def keep_note(self, note: bytes, told: ShardsTold) -> None:
+        self._submit([[None, note, None]], told)
+
+    def _submit(self, records: Sequence[Record], told: ShardsTold) -> None:
         def done(is_committed: bool) -> None:
             self._call(told, None if is_committed else JournalError("the simulated disk takes no more"))
 
-        self._log.submit([*gone, *changes], done)
+        self._log.submit(records, done)
 
     def mend(self, shard: int) -> None:
         """Do nothing: a simulated file is never incomplete."""

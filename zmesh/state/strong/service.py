@@ -429,17 +429,20 @@ class StrongService:
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
-    async def leave(self) -> None:
+    async def leave(self) -> bool:
         """Leave the group. A leader first transfers its leadership, so that the others need not detect its absence.
 
-        If the remaining voters would be no majority without this node, it gives up its vote before that.
+        If the remaining voters would be no majority without this node, it gives up its vote before that. Returns
+        whether other nodes have votes.
         """
         if self.member is not None:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._give_up_vote(self.member, wait_s)
+        is_sole_voter = self.member is not None and self.member.status().configuration.voters == (self._own,)
         await self._leave_group()
+        return not is_sole_voter
 
     async def _leave_group(self) -> None:
         self._is_leaving = True
@@ -447,7 +450,7 @@ class StrongService:
         member, deadline = self.member, self._clock() + HAND_OVER_S
         if member is None:
             return
-        if member.is_leader and len(member.status().configuration.voters) > 1:
+        if member.is_leader and member.status().configuration.voters != (self._own,):
             member.perform(member.machine.transfer(self._clock()))
             await self._server.wait_until_led_by_another(deadline)
         await self._seat.leave()

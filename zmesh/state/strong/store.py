@@ -243,6 +243,7 @@ class HeldLeases:
         self._ending: asyncio.Task[None] | None = None
         self._is_closed = False
         self._failure: NetworkError | None = None  # the error of the last renewal
+        self._failures = 0  # in a row
         self._took_s = deque([0.0] * MEASURED, MEASURED)
         # How long renewals take now. The slowest is left out: one election or pause does not make the store slow.
         self.renewal_s = 0.0
@@ -294,15 +295,15 @@ class HeldLeases:
 
     async def _ask(self, asked_at: float, leases: list[int]) -> None:
         patience_s = min(self._held[lease][0].ttl_s for lease in leases) / PATIENCE_SHARE
-        if self._failure is not None or 2 * self._took_s[-1] > patience_s:
+        if self._failures > 1 or 2 * self._took_s[-1] > patience_s:
             left_s = min(lease.ends_at for lease, _ in self._held.values()) - asked_at
             patience_s = max(patience_s, min(2 * patience_s, left_s))
         try:
             renewed = await self._renew_all(leases, max(ASK_S, patience_s))
         except NetworkError as error:
-            self._failure = error
+            self._failure, self._failures = error, self._failures + 1
             return  # the next turn tries again, until the lease expires
-        self._failure = None
+        self._failure, self._failures = None, 0
         self._took_s.append(self._clock() - asked_at)
         self.renewal_s = sorted(self._took_s)[-2]
         for lease in renewed:
