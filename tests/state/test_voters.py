@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 
 import pytest
 
 from zmesh.core.membership.messages import Tenure
 from zmesh.core.raft import Configuration
-from zmesh.state.strong.voters import AvailableNode, PlannedMembers, Seating, VoterPlanner, VoterSettings, refusal_of
+from zmesh.core.strong import Put, Txn
+from zmesh.security.policy.rules import ANYTHING, Act
+from zmesh.state.strong.guard import needs_of
+from zmesh.state.strong.voters import (
+    CHOICE_PREFIX,
+    AvailableNode,
+    PlannedMembers,
+    Seating,
+    VoterPlanner,
+    VoterSettings,
+    refusal_of,
+)
 
 MARKS = {"!": Tenure.STAYS, "?": Tenure.UNNAMED, "~": Tenure.WORKER, "-": Tenure.NO_VOTE}
 
@@ -178,3 +191,15 @@ def test_the_choices_of_an_operator_apply_at_once(choices: dict[str, bool], ther
 )
 def test_unsafe_choices_are_refused(name: str, vote: bool, there: str, reason: str) -> None:
     assert reason in refusal_of(name, vote, nodes_of(there), Seating((), {"a": True}))
+
+
+def test_choosing_voters_needs_the_right_to_administer() -> None:
+    assert list(needs_of(Txn((), (Put(f"{CHOICE_PREFIX}a", b"add"),)))) == [(Act.ADMINISTER, ANYTHING)]
+
+
+def test_a_forked_process_is_a_worker_though_it_imports_zmesh_later() -> None:
+    program = (
+        "import os\nif os.fork(): os.wait()\nfrom zmesh.process.forks import is_worker\nprint(is_worker(), flush=True)"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout.split() == ["True", "False"]

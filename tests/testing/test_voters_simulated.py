@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -56,7 +57,8 @@ async def test_a_node_that_starts_while_the_voters_are_off_names_them(mesh: Simu
     assert not was_reported(laptop), "nothing on it needs the store"
 
     began = mesh.now
-    for call in (laptop.state.strong("plan").get, laptop.coordinator.lock("door").acquire):
+    quorum = partial(laptop.state.get, "plan", consistency=zmesh.ConsistencyLevel.QUORUM)
+    for call in (laptop.state.strong("plan").get, laptop.coordinator.lock("door").acquire, quorum):
         with pytest.raises(zmesh.MinorityPartition, match="start a again"):
             await call()
     assert mesh.now - began < 0.1
@@ -84,6 +86,21 @@ async def test_a_store_is_not_absent_for_a_node_that_reaches_only_its_leader(mes
         await asyncio.sleep(6.0)
         assert await d.state.strong("plan").get() == b"go"
     assert not was_reported(d)
+
+
+@pytest.mark.slow
+@simulated
+async def test_a_patient_call_ends_when_it_is_known_that_nobody_leads(mesh: SimulatedMesh) -> None:
+    a, _ = await mesh.pair()
+    await mesh.node("c")
+    await a.state.strong("plan").put(b"go")
+    await voters_become(a, "abc")
+    d = await mesh.node("d")
+    with mesh.simulation.rules(*between(("a",), ("b", "c")), *between(("b",), ("c",))):
+        began = mesh.now
+        with pytest.raises(zmesh.MinorityPartition, match=r"voters \(a, b, c\) have no leader"):
+            await d.state.strong("plan", timeout_s=60.0).put(b"stop")
+        assert mesh.now - began < 10.0
 
 
 @pytest.mark.slow

@@ -113,6 +113,7 @@ class StrongService:
         self._began_at = clock()
         self._least_wait_s = least_wait_s
         self._is_used = False  # whether this node's program has asked for a strong key, a lock or the like
+        self._absent_founder = ""  # while that is reported
         self._announced: tuple[str, ...] = ()  # the voters in this node's record
         self._is_leaving = False
         self._planner = VoterPlanner(planning)
@@ -142,7 +143,9 @@ class StrongService:
             members_up=lambda: [name for name in attendance.members_up() if name != self._own],
             changed=lambda: announce(strong=self.part if self.member is None else StrongPart.MEMBER),
         )
-        self._requests: GroupRequests = GroupRequests(self._loop, clock, self._send, self.members, attendance.missing)
+        self._requests: GroupRequests = GroupRequests(
+            self._loop, clock, self._send, self.members, attendance.missing, lambda: attendance.absence
+        )
         self._watches = WatchClient(self._loop, self._send, self.members, self._check)
         self.client = StrongClient(
             lease_clock,
@@ -358,7 +361,8 @@ class StrongService:
             if not self._attendance.known:  # else the store's absence is reported, with the present voters
                 reason = f"no node that has the strong store can be reached from here: start {name}, which began it"
                 reason = f"{reason}, or another that has it"
-                self._incidents.report(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
+                self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
+                self._absent_founder = name
             self._send(asked_by, NotLeader(FOUNDING, "", list(self._attendance.known or [name])))
 
     # -- choosing the members ------------------------------------------------------------------------------------------
@@ -374,6 +378,9 @@ class StrongService:
         status = member.status() if member is not None else None
         self._attendance.review(now, status)
         self.client.report_absence(self._incidents, is_quiet=not self._is_used and member is None)
+        if self._absent_founder and (self._exists() or self._attendance.is_up(self._absent_founder)):
+            self._incidents.end(IncidentKind.STRONG_FOUNDER_ABSENT, source=self._absent_founder)
+            self._absent_founder = ""
         self._requests.review()
         self._watches.review()
         available = self._available()
