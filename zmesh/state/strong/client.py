@@ -673,7 +673,7 @@ class GroupRequests:
             self._collect(self._probe, SubmitReads)
 
     def _sought(self, answer: asyncio.Future[bytes]) -> None:
-        if self._is_closed is None and isinstance(answer.exception(), MinorityPartition):
+        if isinstance(answer.exception(), MinorityPartition) and self._is_closed is None:
             self._loop.call_later(RETRY.longest_s, self._seek_leader)
         else:
             self._probe = None
