@@ -103,7 +103,8 @@ async def drain_begins(mesh, rooms, hub, first):
 
 
 @pytest.mark.parametrize(
-    ("on_stop", "kind"), [(cancelled_from_within, "keyed_failed"), (deaf, "keyed_hung")], ids=["cancelled", "deaf"]
+    ("on_stop", "kind"),
+    [(cancelled_from_within, "keyed_failed"), pytest.param(deaf, "keyed_hung", marks=pytest.mark.slow)],
 )
 @directed
 async def test_an_agent_moves_whatever_its_stop_does_and_holds_up_no_other_key(mesh, on_stop, kind):
@@ -117,6 +118,7 @@ async def test_an_agent_moves_whatever_its_stop_does_and_holds_up_no_other_key(m
     rooms.on_stop = None
 
 
+@pytest.mark.slow
 @directed
 async def test_an_idle_agent_that_hangs_in_stop_keeps_no_other_from_ending_and_nothing_is_left_of_a_key(mesh):
     rooms, hub = Rooms(lambda room: for_ever() if room.key == KEY else asyncio.sleep(0)), await hub_of(mesh)
@@ -129,6 +131,7 @@ async def test_an_idle_agent_that_hangs_in_stop_keeps_no_other_from_ending_and_n
     assert (kept, agents._open, agents._queued) == ([], {}, {})
 
 
+@pytest.mark.slow
 @directed
 async def test_an_agent_whose_lease_is_lost_is_stopped_even_if_its_handler_does_not_end(mesh):
     rooms = Rooms()
@@ -162,6 +165,7 @@ async def test_the_last_host_leaves_and_its_agents_save_their_state_whatever_the
     assert len(await hub.call(hub.network.state.strong_items, "room/")) == len(rooms.made)
 
 
+@pytest.mark.slow
 @directed
 async def test_stop_is_answered_by_another_key_of_its_own_slot(mesh):
     answers = []
@@ -177,6 +181,7 @@ async def test_stop_is_answered_by_another_key_of_its_own_slot(mesh):
     assert (len(answers), rooms.stopped) == (1, rooms.made)
 
 
+@pytest.mark.slow
 @directed
 async def test_a_leave_that_is_cancelled_still_stops_the_agents(mesh):
     rooms = Rooms()
@@ -261,7 +266,7 @@ async def test_a_drain_ends_although_the_keys_of_a_slot_are_never_idle_together(
     await asyncio.wait_for(asyncio.gather(*callers), 10.0)
 
 
-@pytest.mark.parametrize("caller", ["hub", "first"])
+@pytest.mark.parametrize("caller", ["hub", pytest.param("first", marks=pytest.mark.slow)])
 @directed
 async def test_crowded_keys_hold_up_no_other_and_keep_the_order_of_their_requests(mesh, caller):
     rooms, hub = Rooms(), await hub_of(mesh)
@@ -342,6 +347,7 @@ async def test_a_request_outlasts_a_restart_of_the_store_and_then_names_the_mach
             await ask(first, theirs, timeout_s=timeout_s)
 
 
+@pytest.mark.slow
 @directed
 async def test_agents_answer_while_the_leader_of_the_store_is_slow(mesh):
     rooms = Rooms()

@@ -25,7 +25,6 @@ from zmesh.coordinator.keyed_turns import TURN, AgentKey, CircleProbe, Turn, Tur
 from zmesh.coordinator.singletons import LOOK_S, LeasedWork
 from zmesh.errors import MinorityPartition, UsageError
 from zmesh.incidents import IncidentKind
-from zmesh.messaging.handlers import describe_error
 from zmesh.messaging.requests import DEADLINE
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage
@@ -118,6 +117,8 @@ class KeyedRunner:
         self._stopping = 0  # turns of ``stop()``
         self._term: Lock | None = None
         self._held_until = 0.0  # the lease can be relied on at least until then
+        self._lease_news = asyncio.Event()  # turns wait for it while the lease is not renewed in time
+        self._lease_news.set()
         self._ends_at = inf  # when the node leaves, whatever its agents do
         self._is_closing = False
         self._tasks = Tasks(runtime.incidents)
@@ -179,10 +180,21 @@ class KeyedRunner:
                     return await self._take_turn(running, turn, self._handled(running, message), term)
                 if term.is_lost or self._store.absence:
                     break
-                await asyncio.sleep(LOOK_S / 5)
+                if self._lease_news.is_set():
+                    self._lease_news = asyncio.Event()
+                    self._tasks.spawn(self._watch_lease(term, self._lease_news), f"lease of {self._name}")
+                await self._lease_news.wait()
             return NOT_HERE
         finally:
             self._end_turn(running, turn)
+
+    async def _watch_lease(self, term: Lock, news: asyncio.Event) -> None:
+        """Wait for a renewal on behalf of all keys. If thousands looked for it themselves, they would delay it."""
+        try:
+            while not (term.is_held or term.is_lost or self._store.absence):  # noqa: ASYNC110  # no event marks these
+                await asyncio.sleep(LOOK_S / 5)
+        finally:
+            news.set()
 
     async def _wait_for_turn(self, running: RunningKey, message: AgentMessage) -> Turn | None:
         """Queue a request. Returns None if it must be sent again."""
@@ -242,9 +254,9 @@ class KeyedRunner:
 
     def _note_failure(self, running: RunningKey, error: BaseException) -> None:
         """Report the first error of each type. More would be noise, since errors may be a program's way to say no."""
-        error_type, text = describe_error(error)
+        error_type = type(error).__name__  # its text may quote a payload, and incidents go into the audit log
         where = "handle()" if running.agent is not None else "the factory"
-        reason = f"{running.name} has failed in {where}, and its requester was told: {error_type}: {text:.200}"
+        reason = f"{running.name} has failed in {where} with {error_type}: see the log of its node"
         self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
 
     def _note_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
@@ -322,7 +334,11 @@ class KeyedRunner:
             if is_cancelled():
                 raise
             logger.exception("%s has failed to stop", running.name)
-            self._report(IncidentKind.KEYED_FAILED, running, f"has failed to stop: {': '.join(describe_error(error))}")
+            self._report(
+                IncidentKind.KEYED_FAILED,
+                running,
+                f"has failed to stop with {type(error).__name__}: see the log of its node",
+            )
         finally:
             self._end_turn(running, turn)
 
@@ -376,6 +392,7 @@ class KeyedRunner:
             if turn.message is not None:
                 turn.end_by(self._clock() + INTERRUPT_S)
                 turn.interrupt()
+                self._lease_news.set()
 
     # -- slots ---------------------------------------------------------------------------------------------------------
 

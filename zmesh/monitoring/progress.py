@@ -20,6 +20,7 @@ from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Mailbox, Mailboxes
 from zmesh.messaging.runtime import TICK_S, NodeRuntime
 from zmesh.registry.registry import Registry
+from zmesh.security.access import KEYED
 
 LOOK_S: Final = 1.0
 
@@ -291,6 +292,8 @@ class AgentWatch:
         if failures >= max(LEAST_FAILURES, FAILING_SHARE * messages):
             record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
             able = f" ({', '.join(record.capabilities[:3])})" if record is not None and record.capabilities else ""
+            if record is not None and KEYED in record.metadata:
+                able = f" (the keyed agents {record.metadata[KEYED]!r})"
             # Only its type: the text may quote a payload, and incidents go into the audit log and into reports.
             error_type = next(reversed(mailbox.failures.errors)).partition(":")[0]
             reason = (
