@@ -100,6 +100,7 @@ class IncidentKind(enum.StrEnum):
     WORK_PUT_OFF = "work_put_off"  # processes have ended during a singleton or a periodic run, so it waits for a while
     WORK_WAITS = "work_waits"  # a singleton or periodic work cannot run, because the strong store cannot be used
     RUN_OVERDUE = "run_overdue"  # a run of periodic work has not ended, and the next one is left out
+    LEASE_LOST = "lease_lost"  # a lock, an election or work of this node has ended against its will
     SLOW_LEASE = "slow_lease"  # the strong store renews leases slowly, so a take-over of work would take longer
     INTERVAL_DIFFERS = "interval_differs"  # two nodes offer periodic work of one name at different intervals
     SHARED_WORK_NAME = "shared_work_name"  # two nodes offer periodic work of one name from different files

@@ -267,6 +267,18 @@ async def test_holders_of_locks_elections_and_work_are_listed(mesh):
     assert (report.kind, report.name, report.value, report.waiting) == ("work", "report", b"hub", 0)
 
 
+@directed
+async def test_a_lock_that_is_lost_is_named_and_one_that_is_released_is_not(mesh):
+    hub = await hub_of(mesh)
+    await hub.call((await hub.call(hub.coordinator.lock("gate", ttl_s=0.5).acquire)).release)
+    await hub.call(hub.coordinator.lock("door", ttl_s=0.5).acquire)
+    with mesh.paused("hub"):
+        await asyncio.sleep(0.6)
+    await asyncio.sleep(0.1)
+    (reason,) = hub.incidents("lease_lost")
+    assert "the lock 'door'" in reason
+
+
 def test_the_time_of_trust_grows_with_the_patience_of_the_mesh():
     assert [trust_s_of(dead_after_s) for dead_after_s in (1.0, 2.0, 8.0)] == pytest.approx([0.6, 0.6, 2.4])
 

@@ -88,7 +88,7 @@ class EtcdService:
         least_wait_s: float,
     ) -> None:
         """Raises ``ConfigurationError``."""
-        self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s)
+        self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s, incidents)
         self._incidents, self._tasks = incidents, Tasks(incidents)
         self._checking: asyncio.Task[None] | None = None
         channel.listen(Service.RAFT, self._refuse)
@@ -135,9 +135,14 @@ class EtcdStore(StrongStore):
     """The ``StrongStore`` in etcd. All methods raise ``Refused`` if etcd does not permit the access."""
 
     def __init__(
-        self, address: EtcdAddress, mesh_id: str, clock: Callable[[], float], least_wait_s: float = 0.0
+        self,
+        address: EtcdAddress,
+        mesh_id: str,
+        clock: Callable[[], float],
+        least_wait_s: float = 0.0,
+        incidents: IncidentLog | None = None,
     ) -> None:
-        super().__init__(clock)
+        super().__init__(clock, incidents)
         self.gateway = Gateway(address, clock, IF_SILENT, least_wait_s)
         self._keys = KeySpace(mesh_id)
         self.session: Session | None = None

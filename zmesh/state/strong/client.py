@@ -30,6 +30,7 @@ from zmesh.core.strong import (
     TxnDone,
 )
 from zmesh.errors import MinorityPartition, NetworkError, Refused, UsageError
+from zmesh.incidents import IncidentLog
 from zmesh.process.loop import LoopThread
 from zmesh.state.strong.absence import Attendance, explain_missing
 from zmesh.state.strong.store import (
@@ -89,9 +90,10 @@ class StrongClient(StrongStore):
         candidates: Callable[[], Sequence[AvailableNode]],
         check: Check = nothing_refused,
         least_wait_s: float = 0.0,
+        incidents: IncidentLog | None = None,
     ) -> None:
         """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction."""
-        super().__init__(clock)
+        super().__init__(clock, incidents)
         self._check = check
         self._exists, self._attendance, self._candidates = exists, attendance, candidates
         self._least_wait_s = least_wait_s

@@ -156,6 +156,7 @@ class StrongService:
             self._candidates,
             self._check,
             least_wait_s,
+            incidents,
         )
         channel.listen(Service.RAFT, self._receive_raft)
         channel.listen(Service.STRONG, self._receive_from)

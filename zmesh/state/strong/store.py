@@ -41,6 +41,7 @@ from zmesh.core.strong import (
 from zmesh.errors import InternalError, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import check_state_key, check_timeout
+from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -54,9 +55,11 @@ class StrongStore(ABC):
     not.
     """
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float], incidents: IncidentLog | None = None) -> None:
+        """Without ``incidents``, they go to the log."""
         self.clock = clock
-        self.held_leases = HeldLeases(clock, self.renew, self.revoke)
+        incidents = incidents or IncidentLog(lambda incident: logger.warning("%s", incident.reason))
+        self.held_leases = HeldLeases(clock, self.renew, self.revoke, incidents)
         self.on_absence: list[Callable[[str], None]] = []  # they get each new ``absence``, and "" when it is over
         self._reported = ""
 
@@ -234,10 +237,12 @@ class HeldLeases:
     The ``lost`` function of a lease is called once, when its holder can no longer rely on it.
     """
 
-    def __init__(self, clock: Callable[[], float], renew: Renew, revoke: Revoke) -> None:
+    def __init__(self, clock: Callable[[], float], renew: Renew, revoke: Revoke, incidents: IncidentLog) -> None:
         """``renew`` and ``revoke`` are the methods of ``StrongStore``."""
         self._clock, self._renew_all, self._revoke = clock, renew, revoke
         self._held: dict[int, tuple[HeldLease, Callable[[], None]]] = {}
+        self._incidents, self._tasks = incidents, Tasks(incidents)
+        self._names: dict[int, str] = {}  # of the leases whose loss the user must hear of
         self._renewing: asyncio.Task[None] | None = None
         self._unwanted: dict[int, None] = {}  # leases to revoke
         self._ending: asyncio.Task[None] | None = None
@@ -252,11 +257,17 @@ class HeldLeases:
         """Start to renew a lease."""
         self._held[lease.lease_id] = lease, lost
         if self._renewing is None or self._renewing.done():
-            self._renewing = asyncio.get_running_loop().create_task(self._renew(), name="zmesh leases")
+            self._renewing = self._tasks.keep("leases", self._renew)
+
+    def name(self, lease: int, name: str) -> None:
+        """Say what a lease holds, so that its loss is an incident."""
+        if lease in self._held:
+            self._names[lease] = name
 
     def stop_renewing(self, lease: int) -> None:
         """Stop renewing a lease, and do not call ``lost``. The lease expires."""
         self._held.pop(lease, None)
+        self._names.pop(lease, None)
 
     def end_soon(self, lease: int) -> None:
         """Revoke a lease that is no longer relied on, as soon as the store answers.
@@ -267,7 +278,7 @@ class HeldLeases:
         self.stop_renewing(lease)
         self._unwanted[lease] = None
         if not self._is_closed and (self._ending is None or self._ending.done()):
-            self._ending = asyncio.get_running_loop().create_task(self._end_unwanted(), name="zmesh leases to end")
+            self._ending = self._tasks.keep("leases to end", self._end_unwanted)
 
     async def _end_unwanted(self) -> None:
         while self._unwanted:
@@ -287,7 +298,7 @@ class HeldLeases:
             if over := [number for number, (lease, _) in self._held.items() if not lease.is_held(now)]:
                 why = self._failure or "this process stood still"
                 logger.warning("locks, elections or a session of this node could not be renewed and are over: %s", why)
-                self._drop(over)
+                self._drop(over, f"it could not be renewed in time: {why}")
             due = [number for number, (lease, _) in self._held.items() if now >= lease.renew_at]
             if due:
                 await self._ask(now, due)
@@ -309,10 +320,15 @@ class HeldLeases:
         for lease in renewed:
             if lease in self._held:
                 self._held[lease][0].renewed(asked_at)
-        self._drop([lease for lease in leases if lease not in renewed])
+        why = "the store has ended it: this node was taken for dead, or the policy no longer allows it"
+        self._drop([lease for lease in leases if lease not in renewed], why)
 
-    def _drop(self, leases: list[int]) -> None:
+    def _drop(self, leases: list[int], why: str) -> None:
         for lease in leases:
+            if name := self._names.pop(lease, ""):
+                reason = f"this node has lost {name}, because {why}"
+                if not self._incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason):
+                    logger.warning("%s", reason)
             found = self._held.pop(lease, None)
             if found is not None:
                 found[1]()
@@ -320,11 +336,9 @@ class HeldLeases:
     async def close(self) -> None:
         """Stop renewing, and call ``lost`` for all leases."""
         self._is_closed = True
-        self._drop(list(self._held))
-        tasks = [task for task in (self._renewing, self._ending) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        self._names.clear()
+        self._drop(list(self._held), "it leaves")
+        await self._tasks.close()
 
 
 # -- keys and transactions ---------------------------------------------------------------------------------------------
@@ -587,6 +601,7 @@ def _checked_ttl(ttl_s: object) -> float:
 TTL_S: Final = 10.0
 ANSWER_S: Final = 5.0  # timeout of a single request
 RELEASE_S: Final = 1.0  # to release a lock; after that it is tried again in the background
+HELD: Final = {"~lock": "the lock", "~leader": "the lead of", "~work": "the work"}  # by the first part of the key
 NAME_CHARS: Final = 100  # so that the whole key has 512 at most
 
 
@@ -693,6 +708,9 @@ class Lock:
                 return False
             if before is None:
                 self._lease.trust(self._trust_s)
+                kind, _, rest = self._prefix.partition("/")
+                if kind in HELD:
+                    self._client.held_leases.name(self._lease.lease_id, f"{HELD[kind]} {rest.partition('/')[0]!r}")
                 self._fence = Fence(key_of(self._prefix, self._lease.lease_id), self.fencing_token)
                 return True
             if self._timeout_s == 0:
