@@ -170,6 +170,7 @@ async def test_work_goes_on_under_a_slow_leader_and_the_next_holder_waits_longer
     assert work.began_at["hub"] - killed_at > 4 * TRUST_S
 
 
+@pytest.mark.slow
 @directed
 async def test_a_take_over_is_quick_again_once_the_leader_is(mesh):
     work = Work(mesh)

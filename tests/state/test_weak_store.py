@@ -119,6 +119,7 @@ async def test_quorum_goes_on_while_nodes_leave_until_one_is_left(mesh, order):
         assert await get(last) == name.encode()
 
 
+@pytest.mark.slow
 @directed
 async def test_quorum_does_not_depend_on_a_visitor_that_outlasted_the_store(mesh):
     server, visitor = await mesh.node("server"), await mesh.node("visitor", voter=False)
