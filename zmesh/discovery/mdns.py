@@ -26,8 +26,8 @@ import zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from zmesh.core.backoff import Backoff
+from zmesh.core.membership.messages import MAX_HOSTS
 from zmesh.discovery.addresses import (
-    MAX_HOSTS,
     Announcement,
     AnnouncementTracker,
     DiscoveredNode,
