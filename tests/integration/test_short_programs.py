@@ -54,7 +54,7 @@ async def test_who_has_been_there_longest_begins_the_strong_store(
     """Ablation: the youngest does, who may be a program of a second."""
     monkeypatch.setattr(service, "SEEK_S", PATIENCE_S)  # or the other node is asked when the first one is slow
     if is_ablated:
-        monkeypatch.setattr(service, "start_of", lambda record: -record.incarnation)
+        monkeypatch.setattr(service.AvailableNode, "rank", property(lambda node: -node.incarnation))
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         await b.state.strong("key", timeout_s=PATIENCE_S).put(b"1")

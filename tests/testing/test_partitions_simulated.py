@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 
 import pytest
 
@@ -139,8 +139,8 @@ def test_a_machine_that_does_not_come_back_after_a_cut_is_dead() -> None:
 # -- strong calls in a minority ----------------------------------------------------------------------------------------
 
 
-def refused_after_s(remove_rule: Callable[[], None] = lambda: None) -> float:
-    """How long a strong write waits on a node without a vote that has started again where no node has one."""
+def refused_after_s() -> float:
+    """How long a strong write waits on a node that has started again in a minority."""
     simulation, refused = Simulation(4), list[float]()
     mesh = Mesh(simulation)
 
@@ -156,7 +156,6 @@ def refused_after_s(remove_rule: Callable[[], None] = lambda: None) -> float:
         await mesh.settled()
         simulation.cut("n3", "n4")
         await mesh.until_missing({"n4": ["n0", "n1", "n2"]})
-        remove_rule()
         simulation.kill("n3")
         simulation.host("n3").program = program(write)
         simulation.start("n3")
