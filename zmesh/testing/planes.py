@@ -686,7 +686,7 @@ class SimulatedCredentials:
         return self.identity.node_id == self._founder
 
     def is_alone(self) -> bool:
-        return False
+        return len(self._host.world.hosts) == 1
 
     def authority(self) -> Authority:
         raise KeystoreError("nobody is invited to a simulated mesh: start another host")
