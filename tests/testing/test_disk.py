@@ -216,4 +216,5 @@ def test_every_kind_of_fault_begins_and_ends_without_an_error(kind: str) -> None
     Three.settings = Settings("journal", nodes=3, fault_s=20.0, faults_per_minute=60.0, draws=(draw,) * 8)
     outcome = run_trial(draw_scenario(Three.settings, 4), Three)
     assert outcome.scenario.faults
-    assert outcome.signature in ("", "safety violation: what was secured is gone" if kind == "flip_bit" else "")
+    loses_data = kind in ("flip_bit", "empty_disk", "old_disk")
+    assert outcome.signature in ("", "safety violation: what was secured is gone" if loses_data else "")

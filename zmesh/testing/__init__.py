@@ -27,6 +27,7 @@ from zmesh.testing.inspection import (
     inspect_node,
 )
 from zmesh.testing.scenario import (
+    LASTING_FAULTS,
     Begin,
     Draw,
     Fault,
@@ -57,6 +58,7 @@ from zmesh.testing.world import (
 __all__ = [
     "EVERYONE",
     "LAN",
+    "LASTING_FAULTS",
     "Begin",
     "Checker",
     "Clock",

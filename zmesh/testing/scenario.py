@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar, Final
 
 import msgspec
@@ -74,6 +75,16 @@ class Draw(Struct, frozen=True):
     amount: tuple[float, float] = (0.0, 0.0)  # least and most
 
 
+# Faults that outlast a node's time limits, or take back what it knew: add them to the ``draws`` of a subject.
+LASTING_FAULTS: Final = (
+    Draw("long_pause", 1, (45.0, 150.0)),
+    Draw("empty_disk", 1, (0.1, 5.0)),
+    Draw("old_disk", 1, (0.1, 5.0), (4.0, 20.0)),
+    Draw("clock_back", 1, (0.1, 5.0), (10.0, 86_400.0)),
+    Draw("disk_full", 1, (1.0, 20.0), (0.0, 2000.0)),
+)
+
+
 class Settings(Struct, frozen=True):
     """What a subject must endure: how many nodes, for how long, and which faults."""
 
@@ -107,6 +118,10 @@ class Subject:
     def complaints(self) -> list[str]:
         """What is still wrong. It must become empty within ``settle_s`` once all faults are healed."""
         raise NotImplementedError
+
+    def endures(self, fault: Fault) -> bool:
+        """Asked when a fault is due. Return False to skip one that nothing could survive, as the last copy's loss."""
+        return True
 
 
 # -- running a scenario ------------------------------------------------------------------------------------------------
@@ -165,11 +180,12 @@ def _run_and_judge(scenario: Scenario, subject_class: type[Subject], full_trace:
 
 
 def _run(world: World, subject: Subject, scenario: Scenario) -> float:
-    injector = FaultInjector(world, subject.kinds)
+    injector = FaultInjector(world, subject.kinds, subject.endures)
     subject.build()
     _set_clocks(world, scenario)
     injector.schedule(scenario.faults)
     world.run_until(scenario.fault_s)
+    injector.wait_for_long_pauses()
     injector.heal()
     return world.converge(subject.complaints, scenario.settle_s)
 
@@ -289,17 +305,30 @@ def from_json(text: str) -> Scenario:
 class FaultInjector:
     """Begins faults at their times, and ends them."""
 
-    def __init__(self, world: World, kinds: Mapping[str, Begin] | None = None) -> None:
+    def __init__(
+        self,
+        world: World,
+        kinds: Mapping[str, Begin] | None = None,
+        endures: Callable[[Fault], bool] = lambda _fault: True,
+    ) -> None:
         self._world = world
         self._kinds = {**KINDS, **(kinds or {})}
+        self._endures = endures
         self._open: dict[int, End] = {}
+        self._long_pauses: dict[int, Fault] = {}  # of the open ones
         self._count = 0
         self._healings = 0
 
     def schedule(self, faults: tuple[Fault, ...]) -> None:
         """Schedule faults. ``heal`` cancels those that have not begun."""
         for fault in faults:
-            self._world.at(fault.at, self._begin, fault, self._healings)
+            begin = self._with_copy(fault) if self._kinds.get(fault.kind) is _old_disk else None
+            self._world.at(fault.at, self._begin, fault, self._healings, begin)
+
+    def wait_for_long_pauses(self) -> None:
+        """Run the world until no long pause is left: cut short, it would outlast no time limit."""
+        while self._long_pauses:
+            self._world.run_until(max(self._world.now, *(each.at + each.for_s for each in self._long_pauses.values())))
 
     def heal(self) -> None:
         """End all faults, in the order in which they began, and start or resume every host."""
@@ -311,19 +340,32 @@ class FaultInjector:
             host.resume()
             host.start_again()
 
-    def _begin(self, fault: Fault, healings: int) -> None:
-        if healings != self._healings:
+    def _with_copy(self, fault: Fault) -> Begin:
+        """Have the disk copied ``amount`` seconds before the fault, or now if that is over."""
+        world, files = self._world, dict[str, bytes]()
+        copied_at = max(world.now, fault.at - max(fault.amount, 0.0))
+        world.at(copied_at, lambda: files.update(world.host(fault.hosts[0]).disk.snapshot()))
+        return partial(_old_disk, files=files)
+
+    def _begin(self, fault: Fault, healings: int, begin: Begin | None) -> None:
+        if healings != self._healings or not self._endures(fault):
             return
-        end = self._kinds[fault.kind](self._world, fault)
+        begin = begin or self._kinds[fault.kind]
+        end = begin(self._world, fault)
         if end is not None:
             self._count += 1
             self._open[self._count] = end
+            if begin is _long_pause:
+                self._long_pauses[self._count] = fault
             self._world.after(fault.for_s, self._end, self._count)
 
     def _end(self, number: int) -> None:
         end = self._open.pop(number, None)
+        self._long_pauses.pop(number, None)
         if end is not None:
             end()
+        for fault in self._long_pauses.values():  # the end of another fault may have resumed or started its host
+            self._world.host(fault.hosts[0]).pause()
 
 
 def rest_of(world: World, some: tuple[str, ...]) -> tuple[str, ...]:
@@ -370,6 +412,11 @@ def _pause(world: World, fault: Fault) -> End:
     return host.resume
 
 
+def _long_pause(world: World, fault: Fault) -> End:
+    """A pause that ``FaultInjector`` lets nothing cut short."""
+    return _pause(world, fault)
+
+
 def _slow(world: World, fault: Fault) -> End:
     host = world.host(fault.hosts[0])
     host.slow_down(fault.amount)
@@ -384,6 +431,23 @@ def _drift(world: World, fault: Fault) -> End:
 
 def _step_wall(world: World, fault: Fault) -> None:
     world.host(fault.hosts[0]).clock.step_wall(fault.amount)
+
+
+def _clock_back(world: World, fault: Fault) -> End:
+    """The host starts again with a wall clock that is ``amount`` seconds behind, and stays so."""
+    world.host(fault.hosts[0]).clock.step_wall(-fault.amount)
+    return _power_off(world, fault)
+
+
+def _empty_disk(world: World, fault: Fault) -> End:
+    return _old_disk(world, fault, {})
+
+
+def _old_disk(world: World, fault: Fault, files: Mapping[str, bytes] | None = None) -> End:
+    """The host starts again with ``files``, the copy that ``FaultInjector`` has made of its disk."""
+    end = _power_off(world, fault)
+    world.host(fault.hosts[0]).restore_disk(files or {})
+    return end
 
 
 def _disk_full(world: World, fault: Fault) -> End:
@@ -497,9 +561,13 @@ KINDS: Mapping[str, Begin] = {
     "power_off": _power_off,
     "upgrade": _upgrade,
     "pause": _pause,
+    "long_pause": _long_pause,
     "slow": _slow,
     "drift": _drift,
     "step_wall": _step_wall,
+    "clock_back": _clock_back,
+    "empty_disk": _empty_disk,
+    "old_disk": _old_disk,
     "disk_full": _disk_full,
     "disk_errors": _disk_errors,
     "slow_disk": _slow_disk,

@@ -485,11 +485,12 @@ def _complaints(scenario: Scenario, subject_class: type[Subject]) -> Iterator[st
     if not 0.0 <= scenario.delay_s[0] <= scenario.delay_s[1]:
         yield f"delay_s={list(scenario.delay_s)} is the least delay and the mean: neither is negative, the mean no less"
     for number, fault in enumerate(scenario.faults):
-        for what in _complaints_of(fault, {*KINDS, *subject_class.kinds}, names_of(scenario.nodes)):
+        for what in _complaints_of(fault, subject_class.kinds, names_of(scenario.nodes)):
             yield f"fault {number}: {what}"
 
 
-def _complaints_of(fault: Fault, kinds: Collection[str], names: list[str]) -> Iterator[str]:
+def _complaints_of(fault: Fault, own_kinds: Collection[str], names: list[str]) -> Iterator[str]:
+    kinds = {*KINDS, *own_kinds}
     if fault.kind not in kinds:
         yield f"there is no kind {fault.kind!r}; known: {', '.join(sorted(kinds))}"
     if fault.at < 0.0 or fault.for_s < 0.0:
@@ -499,8 +500,12 @@ def _complaints_of(fault: Fault, kinds: Collection[str], names: list[str]) -> It
             yield f"there is no host {name!r}; its hosts: {', '.join(names)}"
     if fault.kind == "disconnect" and len(fault.hosts) != 2:
         yield "disconnect needs two hosts"
+    if fault.kind in own_kinds:
+        return
     if fault.kind in KINDS and fault.kind not in OF_ANY and not fault.hosts:
         yield f"{fault.kind} needs a host"
+    if fault.kind in ("old_disk", "clock_back") and fault.amount < 0.0:
+        yield f"amount={fault.amount} is how many seconds {fault.kind} goes back, and must not be negative"
 
 
 # -- reports -----------------------------------------------------------------------------------------------------------
