@@ -13,7 +13,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct, field
@@ -123,7 +123,7 @@ class TopicPublisher:
         window_bytes: int,
         past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
         least_wait_s: float = 0.0,
-        away: Container[str] = (),
+        away: Collection[str] = (),
     ) -> None:
         """``away`` has the nodes that are dead or have left. Call ``release`` when one is added."""
         self._away = away

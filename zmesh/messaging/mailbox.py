@@ -146,9 +146,9 @@ class Mailbox:
             self._wake_reader()
         else:
             count, in_hand = batch.left, self._start(batch)
-            if self._is_busy and self.backlog:
+            if self.backlog:
                 self.backlog.apply_limit(batch)
-            elif self.backlog.held and not self.backlog:
+            elif self.backlog.held:
                 self.backlog.passed(batch, count)
         return 0 if batch.creditor is FREE else in_hand
 

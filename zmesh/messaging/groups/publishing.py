@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
 from typing import Final, Protocol
@@ -602,7 +602,7 @@ class PublishedTopic(SendQueue):
         members: LocalMembers,
         patterns: PatternSubscribers,
         behind: dict[PublishedTopic, None],
-        away: Container[str],
+        away: Collection[str],
         past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
     ) -> None:
         """``behind`` collects the topics of which some subscriber may lack messages. ``away`` has dead nodes."""
@@ -882,7 +882,7 @@ class BroadcastTopic(PublishedTopic):
         members: LocalMembers,
         patterns: PatternSubscribers,
         behind: dict[PublishedTopic, None],
-        away: Container[str],
+        away: Collection[str],
         trees: BroadcastTrees,
     ) -> None:
         super().__init__(BROADCAST_TOPIC, runtime, links, mailboxes, outlet, members, patterns, behind, away)
@@ -938,7 +938,7 @@ class Publisher:
         mailboxes: Mailboxes,
         members: LocalMembers,
         trees: BroadcastTrees,
-        away: Container[str],
+        away: Collection[str],
     ) -> None:
         """``away`` has the peers that are dead or have left."""
         self._away = away
