@@ -41,6 +41,7 @@ async def forget_a_batch(mesh, worker, to=9, *, is_own=False):
 
 
 @pytest.mark.parametrize(("to", "count", "is_own"), [(9, 3, False), (WORK, 60, False), (9, 3, True)])
+@pytest.mark.slow
 @directed
 async def test_what_a_restored_sender_accepts_arrives_in_order_under_new_ids(mesh, to, count, is_own):
     a, b = await forget_a_batch(mesh, worker := Worker(), to, is_own=is_own)
@@ -68,6 +69,7 @@ async def test_a_restored_sender_may_accept_more_than_it_has_forgotten_and_resta
     assert worker.done[41:] == numbers(60)
 
 
+@pytest.mark.slow
 @directed
 async def test_new_numbers_wait_for_room_on_the_disk(mesh):
     a, _ = await forget_a_batch(mesh, worker := Worker())
@@ -81,6 +83,7 @@ async def test_new_numbers_wait_for_room_on_the_disk(mesh):
     assert worker.done[41:] == [b"new"]
 
 
+@pytest.mark.slow
 @directed
 async def test_a_receiver_that_knows_no_epochs_shows_the_set_back_by_its_last_number(mesh, monkeypatch):
     receive = inbox.DurableInbox.receive

@@ -64,6 +64,7 @@ async def test_a_worker_with_a_new_id_does_the_jobs_of_a_script_that_has_ended_a
     assert (worker.done, a.statistics.durable_outbox_bytes, b.statistics.durable_inbox_bytes) == (numbers(3), 0, 0)
 
 
+@pytest.mark.slow
 @directed
 async def test_jobs_without_a_worker_are_a_problem_until_one_on_any_node_takes_them(mesh):
     _, b, _, ids = await jobs_of_a_script(mesh, WORK, numbers(2))
@@ -75,6 +76,7 @@ async def test_jobs_without_a_worker_are_a_problem_until_one_on_any_node_takes_t
     await mesh.until(lambda: worker.done == numbers(2) and not waiting(b), UNATTENDED_S + 4.0)
 
 
+@pytest.mark.slow
 @directed
 async def test_another_agent_of_the_node_does_the_jobs_of_one_that_was_closed(mesh):
     _, b, agent, _ = await jobs_of_a_script(mesh, WORK, numbers(3))
@@ -83,6 +85,7 @@ async def test_another_agent_of_the_node_does_the_jobs_of_one_that_was_closed(me
     await mesh.until(lambda: worker.done == numbers(2, 1), UNATTENDED_S + 2.0)
 
 
+@pytest.mark.slow
 @directed
 async def test_messages_for_an_id_that_nobody_has_are_a_problem_at_their_sender(mesh):
     a = await mesh.node("a")
@@ -127,6 +130,7 @@ async def test_a_long_job_holds_up_no_other_while_a_worker_idles(mesh, to):
     assert (done, sender.held_bytes, b.statistics.durable_inbox_bytes) == (dict.fromkeys(numbers(60), 1), 0, 0)
 
 
+@pytest.mark.slow
 @directed
 async def test_a_job_leaves_a_reader_that_is_busy_with_something_else(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
@@ -138,6 +142,7 @@ async def test_a_job_leaves_a_reader_that_is_busy_with_something_else(mesh):
     assert ((await b.call(anext, reader)).payload, other.done) == (b"next", [b"job"])
 
 
+@pytest.mark.slow
 @directed
 async def test_jobs_with_a_key_keep_their_order_behind_a_long_one(mesh):
     a = await mesh.node("a")
@@ -216,6 +221,7 @@ async def test_a_job_that_runs_beside_one_that_kills_is_no_dead_letter(mesh, age
     assert [letter.message_id for letter in await dead_letters([b])] == [bad.message_id]
 
 
+@pytest.mark.slow
 @directed
 async def test_a_last_attempt_that_takes_long_holds_up_other_agents_only_for_a_moment(mesh):
     a = await mesh.node("a", durable_attempts=2)
@@ -233,6 +239,7 @@ async def test_a_last_attempt_that_takes_long_holds_up_other_agents_only_for_a_m
     assert await mesh.until(lambda: worker.done == [b"second"], ALONE_S) > 1.0
 
 
+@pytest.mark.slow
 @directed
 async def test_a_node_that_returns_makes_no_second_dead_letter(mesh):
     killer, a = Killer(mesh, 0.05), await mesh.node("a", durable_takeover_s=0.5, durable_attempts=1)

@@ -447,9 +447,9 @@ class DurableInbox:
             stored = self._runs[run.row]
             if (attempts := stored.attempts.get(run.first, 0)) > 0:
                 self._tell_tried(stored, run.first, run.first, attempts)
-        if self.machine.is_served(stream.to_agent) and (last := self.release(now, stream)) is not None:
+        if self.machine.is_served(stream.to_agent) and (busy := self.release(now, stream)) is not None:
             self._suspend([stream])
-            self._notes.released(stream, last)
+            self._notes.released(stream, busy)
 
     def release(self, now: float, stream: StreamKey) -> int | None:
         """Suspend a stream that makes no progress. Returns the number behind which no message has begun."""

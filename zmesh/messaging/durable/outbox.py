@@ -648,6 +648,8 @@ class DurableOutbox:
                 continue
             other = self._stand_in(self._runs[next(iter(runs))])
             surplus = 0 if other is None else (self.work_of(agent_id) - self.work_of(other)) // 2
+            if other is not None and not self.work_of(other) and self._shared.ahead[agent_id]:
+                surplus = max(surplus, TOGETHER)  # the last runs too: a node whose loop is blocked answers no recall
             left = min(surplus, MOVED_TO_IDLE)
             for run in reversed(runs):
                 count = 1 + run.last - run.first
