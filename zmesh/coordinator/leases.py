@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from zmesh.core.strong import GRACE, RENEWALS, Compare, CompareTarget, Delete, Operation, Put, Relation, Txn
+from zmesh.core.strong import GRACE, RENEWALS, Compare, CompareTarget, Delete, KeyValue, Operation, Put, Relation, Txn
 from zmesh.errors import NetworkError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.state.strong.guard import WORK
@@ -122,19 +122,22 @@ class TrustNotes:
         If the store cannot be read, this waits until it can.
         """
         until = self._store.clock() + least_s * GRACE
-        while True:
-            try:
-                notes, _ = await self._store.items(self._prefix, ANSWER_S)
-                ended = [note for note in notes if not await self._has_holder(note.key)]
-                break
-            except NetworkError as error:
-                logger.debug("%s cannot be read now: %s", self._prefix, error)
-                await asyncio.sleep(AGAIN_S)
+        ended = await self._ended()
         noted_s = max((float(note.value) for note in ended), default=0.0)
         await asyncio.sleep(max(until - self._store.clock(), noted_s * GRACE))
         if ended:
             with suppress(NetworkError):  # then the next take-over waits for them once more
                 await self._store.transact(Txn((), tuple(Delete(note.key) for note in ended)), ANSWER_S)
+
+    async def _ended(self) -> list[KeyValue]:
+        """The notes of holders whose leases have ended."""
+        while True:
+            try:
+                notes, _ = await self._store.items(self._prefix, ANSWER_S)
+                return [note for note in notes if not await self._has_holder(note.key)]
+            except NetworkError as error:
+                logger.debug("%s cannot be read now: %s", self._prefix, error)
+                await asyncio.sleep(AGAIN_S)
 
     async def _has_holder(self, note: str) -> bool:
         return await self._store.value(self._table + note.removeprefix(self._prefix), ANSWER_S) is not None
