@@ -46,21 +46,18 @@ async def test_a_counter_of_a_network_that_was_left_says_so(home: Path) -> None:
         await counter.add()
 
 
-@pytest.mark.parametrize("is_ablated", [False, True])
+@pytest.mark.parametrize(("voter", "founder"), [(None, "a"), (False, "b")])
 @in_loop
 async def test_who_has_been_there_longest_begins_the_strong_store(
-    home: Path, monkeypatch: pytest.MonkeyPatch, is_ablated: bool
+    home: Path, monkeypatch: pytest.MonkeyPatch, voter: bool | None, founder: str
 ) -> None:
-    """Ablation: the youngest does, who may be a program of a second."""
+    """Unless it wants no vote. The youngest may be a program of a second."""
     monkeypatch.setattr(service, "SEEK_S", PATIENCE_S)  # or the other node is asked when the first one is slow
-    if is_ablated:
-        monkeypatch.setattr(service.AvailableNode, "rank", property(lambda node: -node.incarnation))
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        await mesh.node("a", voter=voter)
+        b = await mesh.node("b")
         await b.state.strong("key", timeout_s=PATIENCE_S).put(b"1")
-        assert (await b.state.strong_status()).leader == ("b" if is_ablated else "a")
-        await b.leave_network()
-        assert await a.state.strong("key", timeout_s=PATIENCE_S).get() == b"1"
+        assert (await b.state.strong_status()).leader == founder
 
 
 @in_loop

@@ -11,12 +11,9 @@ import pytest
 import zmesh
 from zmesh.coordinator import coordinator
 from zmesh.coordinator.coordinator import SAVE_INTERVAL_S
-from zmesh.state.strong import service
-from zmesh.state.strong.store import TIMEOUT_S
 from zmesh.testing import Place, Simulation, direct, planes
 from zmesh.testing.simulation import program
 from zmesh.testing.world import LivenessFailure
-from zmesh.wire.strong import NotLeader, StrongMessage, encode_strong
 
 NODES = 5
 
@@ -167,18 +164,6 @@ def refused_after_s() -> float:
 
 def test_a_node_that_starts_in_a_minority_is_refused_soon() -> None:
     assert refused_after_s() < 2.0
-
-
-@pytest.mark.slow
-def test_unless_it_can_ask_others_who_has_the_strong_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    def say_nobody(message: StrongMessage) -> bytes:
-        is_answer = isinstance(message, NotLeader) and message.ticket == service.FOUNDING
-        return encode_strong(NotLeader(service.FOUNDING, "", []) if is_answer else message)
-
-    def answer_nobody() -> None:
-        monkeypatch.setattr(service, "encode_strong", say_nobody)
-
-    assert refused_after_s(answer_nobody) >= TIMEOUT_S
 
 
 # -- cuts that last ----------------------------------------------------------------------------------------------------

@@ -359,8 +359,8 @@ def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() 
         async with place.network as network:
             if len(starts) == 1:
                 await network.state.strong("key").put(b"")
-                await asyncio.sleep(5.0)
                 assert (await doctor.strong_store(network)).is_well
+                await asyncio.sleep(5.0)
             else:
                 await asyncio.sleep(3.0)
                 assert not (await doctor.strong_store(network)).is_well
