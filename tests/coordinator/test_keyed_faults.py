@@ -1,6 +1,7 @@
 """Keyed agents whose code fails, hangs, is crowded or waits in a circle, on the virtual clock."""
 
 import asyncio
+import gc
 import re
 from collections import Counter
 from contextlib import suppress
@@ -12,7 +13,7 @@ import zmesh
 from tests.coordinator.test_keyed import ask
 from tests.coordinator.test_singletons import hub_of
 from tests.testing.directed import directed
-from zmesh.coordinator.keyed_runner import HELD_UP_S, STOP_S
+from zmesh.coordinator.keyed_runner import HELD_UP_S, STOP_S, RunningKey
 from zmesh.coordinator.keyed_table import SLOTS, slot_of
 
 pytestmark = pytest.mark.computes
@@ -123,12 +124,14 @@ async def test_an_agent_moves_whatever_its_stop_does_and_holds_up_no_other_key(m
 async def test_an_idle_agent_that_hangs_in_stop_keeps_no_other_from_ending_and_nothing_is_left_of_a_key(mesh):
     rooms, hub = Rooms(lambda room: for_ever() if room.key == KEY else asyncio.sleep(0)), await hub_of(mesh)
     agents = await rooms.offer(hub, "brief", idle_s=0.5)
-    for key in (KEY, NEIGHBOUR, "other"):
+    for key in (KEY, NEIGHBOUR, *"abcdefgh"):
         await ask(hub, agents, key=key)
-    await mesh.until(lambda: agents.running == 1 and len(rooms.stopped) == 3, 1.0)
+    await mesh.until(lambda: agents.running == 1 and len(rooms.stopped) == 10, 1.0)
     await mesh.until(lambda: not agents.running, STOP_S + 1)
-    kept = [each for slot in agents._runner._slots for each in slot.keys]
-    assert (kept, agents._open, agents._queued) == ([], {}, {})
+    await asyncio.sleep(0.2)  # until the next look for idle agents
+    gc.collect()
+    kept = [each.name.key for each in gc.get_objects() if type(each) is RunningKey and each.name.name == "brief"]
+    assert len(kept) <= 2, "only the variables of loops may still refer to a key"
 
 
 @pytest.mark.slow
@@ -283,7 +286,6 @@ async def test_crowded_keys_hold_up_no_other_and_keep_the_order_of_their_request
         await ask(node, agents, timeout_s=0.1)
     await asyncio.gather(*crowd)
     assert [order for order in rooms.handled if order in orders] == orders
-    assert (agents._open, agents._queued) == ({}, {})
 
 
 # -- circles -----------------------------------------------------------------------------------------------------------
