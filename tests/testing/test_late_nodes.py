@@ -71,7 +71,7 @@ async def test_idempotent_requests_are_answered_within_a_second(mesh, fault):
     FAULTS[fault](mesh)
     waits = await asyncio.gather(*(client.call(ask, number / 20) for number in range(30)))
     assert max(waits) < 1
-    assert fault == "lossy" or max(waits[8:]) < 0.1, "new requests avoid a node that is late"
+    assert fault == "lossy" or max(waits[8:]) < 0.006, "new requests avoid a node that is late"
 
 
 @directed
