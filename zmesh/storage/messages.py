@@ -17,9 +17,9 @@ from zlib import crc32
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from zmesh.core.epochs import UNKNOWN, Epochs
 from zmesh.errors import JournalError, check
 from zmesh.model import MessagePriority, MessageType
+from zmesh.storage.epochs import UNKNOWN, Epochs
 from zmesh.storage.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, Schema, Unreadable, keep_damaged
 from zmesh.storage.journal import BulkStatement, Done, Journal, Row, Sink
 

@@ -6,8 +6,8 @@ import pytest
 
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers
 from tests.testing.directed import directed
-from zmesh.core.epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, Epochs
 from zmesh.messaging.durable import inbox
+from zmesh.storage.epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, Epochs
 from zmesh.wire.data import Post
 
 pytestmark = pytest.mark.computes

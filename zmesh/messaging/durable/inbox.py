@@ -31,7 +31,6 @@ from zmesh.core.durable import (
     parts_by_attempts,
     parts_in,
 )
-from zmesh.core.epochs import UNKNOWN
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
@@ -44,6 +43,7 @@ from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.process.loop import called_back
 from zmesh.security.access import NOBODY, explain_refused_message
 from zmesh.security.sealing import purpose_of_message
+from zmesh.storage.epochs import UNKNOWN
 from zmesh.storage.messages import (
     DeadLetter,
     FailedAttempts,

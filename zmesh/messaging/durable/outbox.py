@@ -29,7 +29,6 @@ from zmesh.core.durable import (
     SenderEffect,
     SendPost,
 )
-from zmesh.core.epochs import UNKNOWN
 from zmesh.core.life import LossCause
 from zmesh.core.shared_work import AbsenceTracker, Reachability, SharedWork, ranges_of
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
@@ -42,6 +41,7 @@ from zmesh.messaging.routing import KEYED
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import Capability, MessageState, message_sources
 from zmesh.process.loop import called_back
+from zmesh.storage.epochs import UNKNOWN
 from zmesh.storage.journal import Done
 from zmesh.storage.messages import MAX_NUMBER, MessageJournal, OutboxTable, RunTable, StoredRun
 from zmesh.wire.data import (
