@@ -181,6 +181,7 @@ def test_unless_they_wait_for_that_quorums_are_refused(monkeypatch: pytest.Monke
         """Wait for nobody."""
 
     monkeypatch.setattr(EpochFollower, "step_down", leave_at_once)
+    monkeypatch.setattr(EpochFollower, "hand_over_to_last", leave_at_once)
     assert refused_while_three_leave()
 
 
