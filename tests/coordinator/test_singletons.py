@@ -425,10 +425,10 @@ def block(node, for_s):
     node.host.spend(for_s)
 
 
-async def offer(node, kind, function, **options):
+async def offer(node, kind, function, interval_s=1.0, **options):
     if kind == "singleton":
         return await node.call(node.coordinator.singleton, "job", function, **options)
-    return await node.call(node.coordinator.every, 1.0, function, name="job", **options)
+    return await node.call(node.coordinator.every, interval_s, function, name="job", **options)
 
 
 @pytest.mark.parametrize("kind", ["singleton", "every"])
@@ -484,11 +484,11 @@ async def test_work_that_has_ended_is_done_although_it_blocked_beyond_its_lease(
 
     def back_up():
         begun.append(mesh.now)
-        block(hub, 0.0 if begun[1:] else 2.2)
+        block(hub, 1.2)
 
-    await offer(hub, kind, back_up, ttl_s=2.0)
-    await mesh.until(lambda: begun, 2.0)
-    await asyncio.sleep(0.75)
+    await offer(hub, kind, back_up, interval_s=4.0, ttl_s=1.0)
+    await mesh.until(lambda: begun, 5.0)
+    await asyncio.sleep(3.5)
     assert len(begun) == 1
 
 
