@@ -480,13 +480,14 @@ async def test_drains_and_cuts_do_not_count_against_work(mesh, kind):
 @pytest.mark.parametrize("kind", ["singleton", "every"])
 @directed
 async def test_work_that_has_ended_is_done_although_it_blocked_beyond_its_lease(mesh, kind):
-    hub, begun = await hub_of(mesh), []
+    await hub_of(mesh)
+    node, begun = await mesh.node("first"), []
 
     def back_up():
         begun.append(mesh.now)
-        block(hub, 1.2)
+        block(node, 1.2)
 
-    await offer(hub, kind, back_up, interval_s=4.0, ttl_s=1.0)
+    await offer(node, kind, back_up, interval_s=4.0, ttl_s=1.0)
     await mesh.until(lambda: begun, 5.0)
     await asyncio.sleep(3.5)
     assert len(begun) == 1
