@@ -645,6 +645,7 @@ class Node:
         if self.credentials.incarnation != self.record.incarnation:
             self.plane.renumber(self.credentials.incarnation)
             self._change_record(incarnation=self.credentials.incarnation)
+            self.coordination.renumbered()
 
     def _certificate_renewed(self) -> None:
         self._change_record(certificate=self._identity.certificate, authority=self.credentials.authority_part())

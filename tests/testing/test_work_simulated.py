@@ -56,9 +56,9 @@ async def offer_singleton(
     """Offer the work as a singleton."""
     store = node_of(network).shared.strong.client
     incidents = IncidentLog(print)
-    attempts = Attempts("w", store, network.node_id, lambda _process: False, lambda: 0, incidents)
+    attempts = Attempts("w", store, lambda: network.node_id, lambda _process: False, lambda: 0, incidents)
     duty = singletons.Continuous(lambda _term: work(), store, attempts, incidents)
-    one = Singleton("w", duty, store, network.node_id, TTL_S, TRUST_S, is_gone, incidents, Tasks(incidents))
+    one = Singleton("w", duty, store, lambda: network.node_id, TTL_S, TRUST_S, is_gone, incidents, Tasks(incidents))
     one.begin()
     return one
 
@@ -231,9 +231,8 @@ def steps_over_long_lines(preset: PresetName) -> int:
 
 
 @pytest.mark.slow
-def test_work_goes_on_over_long_lines_with_their_preset() -> None:
-    assert steps_over_long_lines("wan") >= 999
-    assert steps_over_long_lines("lan") < 500
+def test_work_goes_on_over_long_lines_even_without_their_preset() -> None:
+    assert steps_over_long_lines("lan") >= 999
 
 
 def test_a_run_that_was_broken_off_is_made_again_and_those_left_out_are_told() -> None:

@@ -54,7 +54,7 @@ class Attempts:
         self,
         name: str,
         store: StrongStore,
-        process: str,
+        process: Callable[[], str],
         is_up: Callable[[str], bool],
         wall_ms: Callable[[], int],
         incidents: IncidentLog,
@@ -73,7 +73,7 @@ class Attempts:
         """Read the earlier attempts."""
         items, _ = await patiently(lambda: self._store.items(self._prefix, ANSWER_S))
         found = ((item.key, msgspec.msgpack.decode(item.value, type=Attempt)) for item in items)
-        self.earlier = {key: each for key, each in found if each.is_over or each.process != self._process}
+        self.earlier = {key: each for key, each in found if each.is_over or each.process != self._process()}
 
     @property
     def last(self) -> Attempt | None:
@@ -129,7 +129,7 @@ class Attempts:
 
     def beginning(self, term: Lock, due_ms: int = 0) -> tuple[Operation, ...]:
         """The writes that must have been made before ``call``."""
-        key, attempt = f"{self._prefix}{term.fencing_token:016x}", Attempt(self._process, self._wall_ms(), due_ms)
+        key, attempt = f"{self._prefix}{term.fencing_token:016x}", Attempt(self._process(), self._wall_ms(), due_ms)
         self._own, self._is_at_fault = (key, attempt), False
         return (*map(Delete, list(self.earlier)[:-KEPT]), Put(key, msgspec.msgpack.encode(attempt)))
 

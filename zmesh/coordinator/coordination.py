@@ -226,7 +226,7 @@ class Coordination:
             name,
             factory,
             self._store,
-            self._process,
+            self._process(),
             ttl_s,
             idle_s,
             self._request_timeout_s,
@@ -255,10 +255,14 @@ class Coordination:
         if self._has_left:
             raise NotJoined("this node has left the mesh: join again, and offer the work then")
 
-    @property
     def _process(self) -> str:
         """This node's name and incarnation."""
         return f"{self._runtime.node_id} {self._runtime.incarnation}"
+
+    def renumbered(self) -> None:
+        """Offer keyed agents under the node's new incarnation: with the old one, this process counts as gone."""
+        for keyed in self._keyed.values():
+            keyed.rename(self._process())
 
     def _follow(self) -> None:
         if not self._is_following:

@@ -354,6 +354,12 @@ class KeyedAgents:
         if self._host is not None:
             self._host.review()
 
+    def rename(self, process: str) -> None:
+        """Go on as another process, since the node has a new incarnation."""
+        self._process = process
+        if self._host is not None:
+            self._host.rename(process)
+
     def nodes_changed(self) -> None:
         """Look for hosts that have died, restarted or returned."""
         self._table.mark_gone()

@@ -56,6 +56,7 @@ class KeyedHost:
         self._moving: set[int] = set()  # slots that this node is taking, or handing over
         self._revoking: set[int] = set()  # leases of other nodes
         self._is_announcing = False
+        self._is_first = False  # of the living hosts, when it last looked
         self._works = Tasks(incidents)  # they end with the lease
 
     @property
@@ -68,13 +69,18 @@ class KeyedHost:
         self._entry = msgspec.structs.replace(self._entry, is_resting=is_on)
         self.review()
 
+    def rename(self, process: str) -> None:
+        """Put the node's new incarnation into its entry."""
+        self._entry = msgspec.structs.replace(self._entry, process=process)
+        self.review()
+
     # -- the lease -----------------------------------------------------------------------------------------------------
 
     async def offer(self) -> None:
         """Keep an entry among the hosts, and make another one when its lease is lost."""
-        place, retry = f"{self._table.prefix}node/{self._entry.process}/", OfferRetry(self._name)
+        retry = OfferRetry(self._name)
         while True:
-            entry = msgspec.msgpack.encode(self._entry)
+            place, entry = f"{self._table.prefix}node/{self._entry.process}/", msgspec.msgpack.encode(self._entry)
             term = Lock(self._store, place, self._ttl_s, None, entry, trust_s=self._entry.least_trust_s)
             try:
                 await term.acquire()
@@ -97,7 +103,7 @@ class KeyedHost:
         await self._works.close()
         self._moving.clear()
         self._revoking.clear()
-        self._is_announcing = False
+        self._is_announcing = self._is_first = False
         await term.release()
 
     def _own_entry(self, term: Lock, trust_s: float) -> Put:
@@ -128,10 +134,13 @@ class KeyedHost:
                 self._runner.drop(number)
         if term is None or trust is None or term.is_lost or (place := table.hosts.get(term.fence.key)) is None:
             return
-        if place.entry.is_resting != self.is_resting and not self._is_announcing:
+        is_outdated = place.entry.is_resting != self.is_resting or place.entry.process != self._entry.process
+        if is_outdated and not self._is_announcing:
             self._is_announcing = True
             self._spawn(partial(self._announce, term, trust), ())
         self._follow_plan(term, place)
+        if not self._is_first:  # hosts may have died before it was this node's turn to remove them
+            self.nodes_changed()
 
     def _follow_plan(self, term: Lock, place: Host) -> None:
         """Take free slots, use those of this node, and hand over those that it has too many of."""
@@ -215,7 +224,8 @@ class KeyedHost:
         hosts, term = self._table.hosts.values(), self._term
         living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
         first = min(living, key=lambda host: host.since, default=None)
-        if term is not None and first is not None and first.entry.process == self._entry.process:
+        self._is_first = term is not None and first is not None and first.entry.process == self._entry.process
+        if term is not None and self._is_first:
             for host in hosts:
                 if host not in living and host.lease not in self._revoking:
                     self._revoking.add(host.lease)

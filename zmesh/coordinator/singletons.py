@@ -219,7 +219,7 @@ class Singleton:
         name: str,
         duty: Duty,
         store: StrongStore,
-        own: str,
+        own: Callable[[], str],
         ttl_s: float,
         trust_s: float,
         is_gone: Callable[[str], bool],
@@ -233,7 +233,7 @@ class Singleton:
         self.name = checked_lock_name(name)  # the same on all nodes
         self.is_running = False  # whether this node does the work now
         self.is_offered = True  # until it is stopped
-        self._duty, self._store, self._own, self._ttl_s = duty, store, own.encode(), checked_lock_ttl(ttl_s)
+        self._duty, self._store, self._own, self._ttl_s = duty, store, own, checked_lock_ttl(ttl_s)
         self._trust_s, self._is_gone, self._incidents = min(trust_s, self._ttl_s), is_gone, incidents
         self._queue, self._mark = f"{WORK}{name}{QUEUE}/", f"{WORK}{name}/at-work"
         self._tasks, self._node_tasks = Tasks(incidents), node_tasks  # a node leaves without waiting for the first
@@ -315,7 +315,8 @@ class Singleton:
         """Queue for the work and do it, in an endless loop."""
         retry = OfferRetry(self.name)
         while True:
-            term = Lock(self._store, self._queue, self._ttl_s, None, self._own, self._on_queued, self._trust_s)
+            own = self._own().encode()  # it changes if the node is renumbered
+            term = Lock(self._store, self._queue, self._ttl_s, None, own, self._on_queued, self._trust_s)
             failure: BaseException | None = None
             try:
                 await self._duty.settle(ANSWER_S)
@@ -362,7 +363,7 @@ class Singleton:
         return LeaseTrust(self.name, self._store, term, self._mark, self._marking, self._incidents, done.revision)
 
     def _marking(self, trust_s: float) -> tuple[Put]:
-        return (Put(self._mark, b"%s trust %g" % (self._own, trust_s)),)
+        return (Put(self._mark, b"%s trust %g" % (self._own().encode(), trust_s)),)
 
     async def _pause(self, failure: BaseException) -> None:
         logger.error("the work %s has failed", self.name, exc_info=failure)

@@ -50,6 +50,7 @@ class Neighbour:
         "is_suspect",
         "lost",
         "number",
+        "older_heard_at",
         "probe",
         "rulings",
     )
@@ -57,6 +58,7 @@ class Neighbour:
     def __init__(self, alive: Alive, now: float) -> None:
         self.alive = alive
         self.heard_at = now
+        self.older_heard_at = -FOREVER  # when a process of its name with a lower incarnation last spoke
         self.is_suspect = False  # silent for ``suspect_after_s``, and asked for an answer
         self.is_reported = False  # the process was told that the neighbour is suspected
         self.is_accused = False
@@ -67,6 +69,11 @@ class Neighbour:
         self.rulings = -1  # the digest in its heartbeats if that needs no action; else no valid digest
         self.probe: ProbeOutcome | None = None
         self.count_anew()
+
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether what comes under its name may be from a successor whose clock was set back."""
+        return self.older_heard_at >= self.heard_at
 
     def count_anew(self) -> None:
         """Reset the count of lost heartbeats."""
@@ -193,6 +200,7 @@ class FailureDetector:
         neighbour = self._neighbours.get(node_id)
         if (
             neighbour is None
+            or neighbour.may_be_replaced
             or neighbour.probe is ProbeOutcome.REFUSED
             or (neighbour.is_disconnected and neighbour.probe is None)
         ):

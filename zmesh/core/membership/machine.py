@@ -288,8 +288,13 @@ class Membership:
         neighbour: Neighbour | None = self._detector.get(sender)
         if neighbour is None:
             return
-        if isinstance(message, Heartbeat | HeartbeatAnswer) and message.incarnation != neighbour.alive.incarnation:
-            return
+        if isinstance(message, Heartbeat | HeartbeatAnswer):
+            if message.incarnation < neighbour.alive.incarnation:
+                neighbour.older_heard_at = self.state.now
+            if message.incarnation != neighbour.alive.incarnation:
+                return
+        elif neighbour.may_be_replaced:
+            return  # else the successor keeps it alive, and is refused for as long
         self._detector.heard(neighbour)
         if isinstance(message, Heartbeat) and message.number >= 0:
             neighbour.count(message.number)

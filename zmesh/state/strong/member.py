@@ -127,7 +127,7 @@ class Member:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._is_storing = self._is_closed = False
+        self._is_storing = self._is_closed = self._is_failing = False
         self._arm()
 
     @property
@@ -155,10 +155,12 @@ class Member:
         """Tell the machine that a write is finished, or has failed with ``error``."""
         if self._is_closed:
             return
+        if error is not None and not self._is_failing:  # it is tried ten times a second
+            logger.warning("the strong store's log cannot be written, and this node does not vote: %s", error)
+        self._is_failing = error is not None
         if error is None:
             self.perform(self.machine.persisted(self._clock(), token))
         else:
-            logger.warning("the strong store's log cannot be written, and this node does not vote: %s", error)
             self.perform(self.machine.persist_failed(self._clock(), token))
 
     def _time_out(self) -> None:
