@@ -485,11 +485,15 @@ async def test_work_that_has_ended_is_done_although_it_blocked_beyond_its_lease(
 
     def back_up():
         begun.append(mesh.now)
-        block(node, 1.2)
+        if len(begun) == 1:
+            mesh.cut("first")  # so that nothing of this step reaches the store while the lease lasts
+            block(node, 1.0)
 
-    await offer(node, kind, back_up, interval_s=4.0, ttl_s=1.0)
-    await mesh.until(lambda: begun, 5.0)
-    await asyncio.sleep(3.5)
+    await offer(node, kind, back_up, interval_s=6.0, ttl_s=0.5)
+    await mesh.until(lambda: begun, 7.0)
+    await asyncio.sleep(1.0)
+    mesh.heal()
+    await asyncio.sleep(4.0)
     assert len(begun) == 1
 
 
