@@ -546,6 +546,28 @@ async def test_a_run_that_awaits_a_cancelled_task_has_failed_and_is_not_repeated
     assert "CancelledError" in problems(hub, "work_failed")[0]
 
 
+@pytest.mark.parametrize("caught", [(), ExceptionGroup])
+@directed
+async def test_a_run_whose_task_group_fails_is_not_repeated(mesh, caught):
+    hub = await hub_of(mesh)
+    runs = Runs(mesh)
+
+    async def fail():
+        await runs.run()
+        raise ValueError
+
+    async def fetch_all():
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        except caught:
+            return
+
+    await hub.call(hub.coordinator.every, 0.4, fetch_all)
+    await runs.are_at(0.4, 0.8)
+    assert bool(problems(hub, "work_failed")) == (not caught)
+
+
 @directed
 async def test_work_says_that_it_waits_for_the_store_and_whom_to_start(mesh):
     hub, first = await hub_of(mesh), await mesh.node("first")

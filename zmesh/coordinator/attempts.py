@@ -133,7 +133,7 @@ class Attempts:
         self._own, self._is_at_fault = (key, attempt), False
         return (*map(Delete, list(self.earlier)[:-KEPT]), Put(key, msgspec.msgpack.encode(attempt)))
 
-    async def call(self, work: Work, term: Lock) -> None:
+    async def call(self, work: Work, term: Lock, ending: asyncio.Event) -> None:
         """Call the user's function, and note if it ends the process or blocks it beyond the lease."""
         lease = lease_of(term)
 
@@ -146,6 +146,10 @@ class Attempts:
         except SystemExit:  # the node may leave in order, but the next one would exit too
             self._is_at_fault = True
             raise
+        except Exception:
+            _uncancel(ending)
+            raise
+        _uncancel(ending)
 
     @property
     def is_at_fault(self) -> bool:
@@ -178,6 +182,16 @@ async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
             return await ask()
         except MinorityPartition:
             await asyncio.sleep(REVIEW_S)
+
+
+def _uncancel(ending: asyncio.Event) -> None:
+    """Withdraw cancellations that the work has left on its task, or it would count as interrupted.
+
+    Before Python 3.13, a ``TaskGroup`` leaves one when a task in it fails.
+    """
+    task = asyncio.current_task()
+    while task is not None and task.cancelling() and not ending.is_set():
+        task.uncancel()
 
 
 async def _called(work: Work, term: Lock) -> None:

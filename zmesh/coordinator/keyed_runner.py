@@ -331,7 +331,7 @@ class KeyedRunner:
         except TurnAbandoned:
             pass
         except (Exception, asyncio.CancelledError) as error:
-            if is_cancelled():
+            if isinstance(error, asyncio.CancelledError) and is_cancelled():
                 raise
             logger.exception("%s has failed to stop", running.name)
             self._report(

@@ -115,19 +115,19 @@ class Periodic:
 
     # -- under the lease -----------------------------------------------------------------------------------------------
 
-    async def run(self, term: Lock) -> None:
+    async def run(self, term: Lock, ending: asyncio.Event) -> None:
         """Run the function at each interval, until the term is lost."""
         await self._attempts.review()
         watching = self._tasks.spawn(self._attempts.report_hanging())
         try:
             with suppress(LockLost):
-                await self._go_on(term)
+                await self._go_on(term, ending)
             await term.lost()  # this node notices the loss later than the store
         finally:
             watching.cancel()
             self._incidents.end(IncidentKind.WORK_FAILED, source=self._name)
 
-    async def _go_on(self, term: Lock) -> None:
+    async def _go_on(self, term: Lock, ending: asyncio.Event) -> None:
         schedule = await self._take_over(term)
         while True:
             if not schedule.is_running:
@@ -136,7 +136,7 @@ class Periodic:
             await self._attempts.wait_for_turn(self._spacing_s)
             due_ms = schedule.due_ms
             await self._write(term, self._schedule(due_ms, is_running=True), self._attempts.beginning(term, due_ms))
-            await self._run_once(term, due_ms)
+            await self._run_once(term, ending, due_ms)
             schedule = self._schedule(self._following(due_ms))
             self._ended = due_ms, schedule
             await self._write(term, schedule, self._attempts.forgiving(has_ended=True))
@@ -187,11 +187,11 @@ class Periodic:
             self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
         return due_ms + (missed + 1) * interval_ms
 
-    async def _run_once(self, term: Lock, due_ms: int) -> None:
+    async def _run_once(self, term: Lock, ending: asyncio.Event, due_ms: int) -> None:
         """Call the function. Returns if the run has ended, well or not, and raises if it was interrupted."""
         overdue = asyncio.get_running_loop().call_later(self._interval_ms / 1000, self._report_overdue)
         try:
-            await self._attempts.call(self._function, term)
+            await self._attempts.call(self._function, term, ending)
         except (Exception, asyncio.CancelledError) as error:
             if is_cancelled() or term.is_lost:
                 raise

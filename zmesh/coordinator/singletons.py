@@ -154,8 +154,8 @@ class LeasedWork(Awaitable[T]):
 class Duty(Protocol):
     """What the holder of a singleton does."""
 
-    async def run(self, term: Lock) -> None:
-        """Do the work for one term."""
+    async def run(self, term: Lock, ending: asyncio.Event) -> None:
+        """Do the work for one term. ``ending`` is set before this is cancelled."""
 
     async def settle(self, timeout_s: float) -> None:
         """Tell the store what became of the last ``run``, with or without the lease. Raises ``NetworkError``."""
@@ -170,7 +170,7 @@ class Continuous:
         self._has_returned = False  # and the store does not know yet
         self._is_done = False  # it returned after it had blocked beyond its lease, so the next term belongs to it
 
-    async def run(self, term: Lock) -> None:
+    async def run(self, term: Lock, ending: asyncio.Event) -> None:
         attempts = self._attempts
         if self._is_done:
             self._is_done = False
@@ -181,7 +181,7 @@ class Continuous:
             await attempts.wait_for_turn()
             await patiently(partial(change, self._store, (), attempts.beginning(term), ANSWER_S, term.fence))
             beside.append(self._tasks.spawn(self._forgive_later()))
-            await attempts.call(self._work, term)
+            await attempts.call(self._work, term, ending)
         except LockLost:
             if len(beside) > 1:  # it is the user's
                 raise
@@ -388,7 +388,9 @@ class Singleton:
 
     async def _hold(self, term: Lock, trust: LeaseTrust) -> BaseException | None:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
-        work = asyncio.get_running_loop().create_task(while_held(self._duty.run, term), name=f"zmesh {self.name}")
+        ending = asyncio.Event()
+        duty = while_held(partial(self._duty.run, ending=ending), term)
+        work = asyncio.get_running_loop().create_task(duty, name=f"zmesh {self.name}")
         self.is_running = True
         adapting = self._tasks.keep(f"lease of {self.name}", trust.adapt)
         try:
@@ -403,6 +405,7 @@ class Singleton:
                     await asyncio.sleep(LOOK_S)  # the work is done, and does not start again while this node is up
                 looks = 0 if term.is_held or term.held_until > held_until else looks + 1  # a late renewal counts
         finally:
+            ending.set()
             work.cancel()
             await finished(self._end(work, term, adapting))
             self.is_running = False
