@@ -530,6 +530,14 @@ class Plain:
 class Broken(Worker):
     async def start(self, agent):
         raise RuntimeError("no database")
+
+class Late(Worker):
+    async def start(self, agent):
+        print('{"event": "starting"}', flush=True)
+        await asyncio.Event().wait()
+    async def stop(self):
+        await super().stop()
+        raise asyncio.CancelledError
 """
 
 
@@ -582,6 +590,18 @@ def test_an_agent_that_cannot_start_is_one_sentence(tmp_path: Path) -> None:
     ended = run_here("zmesh-node", "--agent", "users_agents:Broken", "--listen", listen, home=tmp_path)
     assert ended.returncode == 2
     assert ended.stderr == b"zmesh-node: --agent users_agents:Broken: start() raised RuntimeError: no database\n"
+    assert b"stopped" in ended.stdout
+
+
+@pytest.mark.slow
+def test_sigterm_ends_a_start_that_hangs_and_the_node_leaves_whatever_stop_raises(tmp_path: Path) -> None:
+    write_agents(tmp_path)
+    with start_node(tmp_path, "--agent", "users_agents:Late") as node:
+        node.event("starting")
+        node.signal(signal.SIGTERM)
+        assert node.wait()[0] == 0
+        assert node.event("stopped")
+        assert node.event("left")
 
 
 def test_a_second_interrupt_does_not_wait_for_an_agent_that_will_not_stop(tmp_path: Path) -> None:
