@@ -101,6 +101,22 @@ async def test_two_nodes_write_one_document(home: Path) -> None:
 
 
 @in_loop
+async def test_a_document_gets_changes_after_an_observer_has_failed(
+    home: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Mesh(home) as mesh:
+        a = await mesh.node("a")
+        async with a.state.document("notes") as mine, a.state.document("notes") as yours:
+            here, there = mine.get("text", type=pycrdt.Text), yours.get("text", type=pycrdt.Text)
+            there.observe(lambda _event: 1 / 0)
+            for _ in range(2):
+                here += "word "
+                await until(lambda here=here: str(there) == str(here), "both have all words")
+    assert "an observer of the document 'notes' has failed" in caplog.text
+    caplog.clear()
+
+
+@in_loop
 async def test_after_a_change_that_is_too_large_nothing_is_said_to_be_shared(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")

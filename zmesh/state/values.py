@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import logging
 import reprlib
 import struct
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from heapq import heapify, heappop, heappush
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
@@ -23,13 +25,22 @@ import msgspec
 
 from zmesh.core import crdt
 from zmesh.core.crdt import MAX_SUM, Dot, Item, ItemKind, Items, PartChanges, Shard
-from zmesh.errors import ConcurrentWrites, ConfigurationError, MessageTooLarge, UsageError
+from zmesh.errors import (
+    ConcurrentWrites,
+    ConfigurationError,
+    MessageTooLarge,
+    MinorityPartition,
+    NetworkError,
+    UsageError,
+)
 from zmesh.model import ConsistencyLevel, DistributedState
 from zmesh.security.policy.rules import Act
 from zmesh.state.weak_store import WeakStore
 
 if TYPE_CHECKING:
     import pycrdt
+
+logger = logging.getLogger("zmesh.state")
 
 VALUE_BYTES: Final = 1024 * 1024
 
@@ -522,6 +533,7 @@ class Document:
         self._doc: pycrdt.Doc[Any] | None = None
         self._subscription: Any = None
         self._following: asyncio.Task[None] | None = None
+        self._refusal: NetworkError | None = None  # what has ended that task
         self._seen: dict[Dot, None] = {}
         self._is_applying = False
         self._unshared = b""  # changes that were too large to share, merged with all later ones, which depend on them
@@ -543,7 +555,7 @@ class Document:
             self._doc = None  # it can be opened again
             raise
         self._subscription = doc.observe(self._changed)
-        self._following = asyncio.get_running_loop().create_task(self._follow(doc), name="zmesh document")
+        self._following = self._store.tasks.keep(f"document {self.key}", partial(self._follow, doc))
         return doc
 
     async def __aexit__(
@@ -554,16 +566,22 @@ class Document:
             doc.unobserve(self._subscription)
         if self._following is not None:
             self._following.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._following
+            await asyncio.wait((self._following,))
+        refusal, self._refusal = self._refusal, None
+        if refusal is not None:
+            raise refusal
 
     async def _follow(self, doc: pycrdt.Doc[Any]) -> None:
         event = self._store.watchers.add(self.key)
         try:
-            # updates that arrived since it was opened
-            self._apply(await self._store.readable(self._use, self.key), doc)
-            while await self._store.changed(event):
-                self._apply(await self._store.readable(self._use, self.key), doc)
+            while True:
+                with suppress(MinorityPartition):  # a client that no node answers; it has waited for one
+                    self._apply(await self._store.readable(self._use, self.key), doc)
+                    if not await self._store.changed(event):
+                        return
+        except NetworkError as error:
+            logger.warning("the document %r gets no more changes: %s", self.key, error)
+            self._refusal = error
         finally:
             self._store.watchers.remove(self.key, event)
 
@@ -574,7 +592,10 @@ class Document:
         try:
             for dot, update in updates.items():
                 if dot not in self._seen:
-                    doc.apply_update(update)
+                    try:
+                        doc.apply_update(update)
+                    except ExceptionGroup:  # of the program's observers; the update is applied
+                        logger.exception("an observer of the document %r has failed", self.key)
         finally:
             self._is_applying = False
         self._seen = dict.fromkeys(updates)

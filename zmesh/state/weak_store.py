@@ -48,6 +48,7 @@ from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoine
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import NodeStatus
 from zmesh.process.loop import LoopThread, outcome
+from zmesh.process.tasks import Tasks
 from zmesh.registry.registry import Registry
 from zmesh.security.access import AccessControl
 from zmesh.security.policy.rules import Act
@@ -138,6 +139,7 @@ class WeakStore:
         self.epochs = EpochFollower(strong, own, is_client, self, registry.incarnation_of, self.guard, incidents)
         self._strong = strong
         self.watchers = KeyWatchers()
+        self.tasks = Tasks(incidents)  # each is ended by the one who has started it
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.wall_ms = wall_ms
         self._channel, self._registry, self._own, self._incarnation = channel, registry, own, incarnation
