@@ -161,12 +161,14 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
                     frames = reply_frames(await awaited(handle(list(request.body))), self._max_frame_bytes)
                 self._driver.act(self._machine.reply, request, frames)
 
+        # No TaskGroup: that would go on without a task whose ``handle`` has raised CancelledError.
+        handlers = [asyncio.create_task(serve_one_by_one()) for _ in range(at_once)]
         try:
-            async with asyncio.TaskGroup() as handlers:
-                for _ in range(at_once):
-                    handlers.create_task(serve_one_by_one())
-        except BaseExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+            await asyncio.gather(*handlers)
+        finally:
+            for task in handlers:
+                task.cancel()
+            await asyncio.gather(*handlers, return_exceptions=True)
 
 
 # -- the client's machine ----------------------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ flow control for ATM networks, 1994.)
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -43,6 +44,7 @@ from zmesh.patterns.machine import (
     setting,
     until_free,
 )
+from zmesh.process.tasks import is_cancelled
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
@@ -172,7 +174,9 @@ class _TransferServer(Listener[ChunkRequest]):
             yield
         except Refused as error:
             self._driver.act(self._machine.refuse, request, str(error))
-        except Exception as error:
+        except (Exception, asyncio.CancelledError) as error:
+            if isinstance(error, asyncio.CancelledError) and is_cancelled():
+                raise
             reason = f"the server could not read chunk {request.number}: {type(error).__name__}"
             self._driver.act(self._machine.refuse, request, reason)
             raise

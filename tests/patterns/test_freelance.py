@@ -167,6 +167,23 @@ def test_many_tasks_ask_two_servers_at_the_same_time() -> None:
     asyncio.run(main())
 
 
+def test_a_cancelled_error_of_the_handler_ends_serving_and_not_just_one_of_its_tasks() -> None:
+    def handle(_: list[bytes]) -> bytes:
+        raise asyncio.CancelledError
+
+    async def main() -> None:
+        async with (
+            AsyncFreelanceServer("tcp://127.0.0.1:*") as server,
+            AsyncFreelanceClient([server.endpoint()]) as client,
+        ):
+            serving, asking = asyncio.create_task(server.serve(handle)), asyncio.ensure_future(client.request(b"a"))
+            ended, _ = await asyncio.wait([serving], timeout=10.0)
+            asking.cancel()
+            assert ended
+
+    asyncio.run(main())
+
+
 SERVER = """
 import sys
 from zmesh.patterns import FreelanceServer

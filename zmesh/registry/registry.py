@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.core.broadcast import matches
-from zmesh.core.membership.messages import AgentRecord, MemberEvent, MemberEventKind, NodeRecord
+from zmesh.core.membership.messages import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, Tenure
 from zmesh.errors import NetworkError, NotJoined, PeerLost, RequestTimeout, UnknownAgent, UsageError
 from zmesh.interfaces import endpoint_of
 from zmesh.model import AgentNode, Capability, NodeInfo, NodeStatus, check_timeout
@@ -614,6 +614,11 @@ class Registry:
         """Whether the node's version has policies, notes about them, and sealed messages."""
         node = self._nodes.get(node_id)
         return node is not None and node.record.has_policies
+
+    def _is_without_tenure(self, node_id: str) -> bool:
+        """Whether the node is known to run a version up to 0.3.0."""
+        node = self._nodes.get(node_id)
+        return node is not None and node.record.tenure == Tenure.UNKNOWN
 
     def _tells_activity(self, node_id: str) -> bool:
         """Whether the node can be asked for its activity."""

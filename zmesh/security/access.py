@@ -162,6 +162,15 @@ class AccessControl:
             call(node_id, from_agent)
         return True
 
+    def would_admit(self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str) -> bool:
+        """Whether another node would accept such a message, or one to ``group``. Nothing is counted."""
+        if (policy := self.policy) is None or self.is_observing:
+            return True
+        sender = self._actor(policy, node_id, from_agent)
+        if group:
+            return policy.find(sender, Act.PUBLISH, group) is not None
+        return policy.find_for_message(sender, self._actor(policy, to_node, to_agent)) is not None
+
     def _lets_send(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
         sender, receiver = self._actor(policy, node_id, from_agent), self._actor(policy, self._own, to_agent)
         return policy.find_for_message(sender, receiver) is not None

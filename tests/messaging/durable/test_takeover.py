@@ -4,13 +4,15 @@ import asyncio
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.integration.meshes import node_of
 from tests.messaging.durable.test_outbox import WORK, Sender, Worker, numbers
 from tests.testing.directed import directed
+from tests.testing.meshes import simulated
 from zmesh.core.durable import ALONE_S
-from zmesh.messaging.durable.takeover import UNATTENDED_S, WAITING_S
+from zmesh.messaging.durable.takeover import STUCK_S, UNATTENDED_S, WAITING_S
 
 pytestmark = pytest.mark.computes
 
@@ -106,6 +108,63 @@ async def test_jobs_of_a_script_that_has_ended_leave_a_stuck_worker_for_good(mes
     await hire(b, again := Worker(), agent.agent_id)
     await mesh.until(lambda: not b.statistics.durable_inbox_bytes, 12.0)
     assert (again.done, other.done) == ([b"0"], numbers(3, 1))
+
+
+ASKS = 'may.ask = ["work"]\nmay.publish-to = ["jobs"]\n'
+
+
+@pytest.mark.slow
+@BOTH
+@pytest.mark.parametrize("askers", ['"a", "b"', '"a"', '"b"'])
+@directed
+async def test_under_a_policy_a_job_is_passed_on_only_if_its_sender_and_its_node_may_both_ask(mesh, to, askers):
+    _, b, _, _ = await jobs_of_a_script(mesh, to, numbers(1))
+    await b.start()
+    c = await mesh.node("c")
+    policy = f'[everyone]\nmay.offer = ["work"]\nmay.subscribe-to = ["jobs"]\n[askers]\nnodes = [{askers}]\n{ASKS}'
+    await b.call(b.network.apply_policy, policy.encode())
+    await hire(c, worker := Worker())
+    await asyncio.sleep(UNATTENDED_S + 2.0)
+    assert (worker.done, bool(b.statistics.durable_inbox_bytes)) == (([b"0"], False) if "," in askers else ([], True))
+
+
+@pytest.mark.slow
+@simulated
+async def test_messages_behind_a_hung_handler_or_without_a_reader_are_a_problem_and_a_long_job_alone_is_none(mesh):
+    network, done = await mesh.node("a"), asyncio.Event()
+
+    async def reports(message):
+        while not done.is_set():
+            await message.progress()
+            await asyncio.sleep(10.0)
+
+    handlers = {1: lambda _: done.wait(), 2: lambda _: done.wait(), 3: reports, 4: None}
+    agents = {each: await network.register_agent(each, handler=handler) for each, handler in handlers.items()}
+    for to in (1, 1, 2, 3, 3, 4):
+        await agents[1].send(to, b"", durable=True)
+    await asyncio.sleep(STUCK_S + 5.0)
+    incidents = node_of(network).plane.runtime.incidents
+    assert incidents.sources("handlers_stuck") == [f"durable messages for agent {each}" for each in (1, 4)]
+    done.set()
+    await anext(aiter(agents[4]))
+    await asyncio.sleep(5.0)
+    assert incidents.sources("handlers_stuck") == []
+
+
+@directed
+async def test_ids_for_an_earlier_version_begin_with_the_journals_id_by_which_it_finds_them(mesh):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    await b.agent(9, handler=Worker())
+    sender = await Sender.on(a)
+    await sender.knows(9)
+    receipts = [await sender.send(9)]
+    known = a.network.registry._nodes["b"]
+    known.record = replace(known.record, tenure=0)
+    receipts.append(await sender.send(9))
+    await sender.handled(*receipts)
+    journal = node_of(a.network).durable.outbox.table.journal.journal_id[:6].hex()
+    assert [each.message_id.startswith(journal) for each in receipts] == [False, True]
+    assert [(await sender.why(each)).state for each in receipts] == ["handled"] * 2
 
 
 # -- long jobs ---------------------------------------------------------------------------------------------------------

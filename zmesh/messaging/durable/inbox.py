@@ -501,6 +501,15 @@ class DurableInbox:
     def all_stored(self) -> Iterable[StoredRun]:
         return self._runs.values()
 
+    def held_up(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
+        """Where messages wait for an agent that shows no sign of work: the agent, its message's id, and how long."""
+        for dispatched in self._dispatcher.unfinished():
+            silent_s, run = now - max(dispatched.began_at, dispatched.seen_at), dispatched.run
+            if silent_s < for_s or dispatched.next > run.last:
+                continue
+            if not dispatched.is_busy or dispatched.next < run.last or any(self.machine.waiting_runs(run.stream)):
+                yield run.stream.to_agent, dispatched.stored.ids()[dispatched.next - dispatched.stored.first], silent_s
+
     async def copy_of(self, run: InboxRun) -> StoredRun | None:
         """The messages of a run with their payloads; None if they are damaged, or have ended meanwhile."""
         stored = self._runs.get(run.row)

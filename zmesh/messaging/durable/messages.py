@@ -153,7 +153,7 @@ class DurableMessages:
             self.outbox, self.inbox = outbox, inbox
         self._reviews = (
             JobTakeover(self._runtime, self._mesh(), inbox, outbox),
-            WaitingMessages(self._incidents, inbox, outbox),
+            WaitingMessages(self._runtime, inbox, outbox),
         )
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
         inbox.start()

@@ -134,6 +134,12 @@ class MeshView(Protocol):
     def shares_work(self, node_id: str) -> bool:
         """Whether the node supports messages that their sender keeps too. Earlier versions do not."""
 
+    def knows_no_epochs(self, agent_id: int) -> bool:
+        """Whether the agent is, or was last, on a node of a version up to 0.3.0."""
+
+    def may_pass_on(self, job: StoredRun, to_agent: int) -> bool:
+        """Whether the policy lets this node give a job of another node to that agent."""
+
     def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
         """Whether the policy lets that agent send to ``to_agent``, or publish to ``group``. None: not known now."""
 
@@ -141,7 +147,7 @@ class MeshView(Protocol):
 class SubmittedRun:
     """Messages that are stored together, and the futures of their receipts."""
 
-    __slots__ = ("futures", "part", "replaces", "room", "stored", "ttl_ms")
+    __slots__ = ("futures", "part", "prefix", "replaces", "room", "stored", "ttl_ms")
 
     def __init__(self, stored: StoredRun, ttl_ms: int, replaces: OutboxRun | None = None) -> None:
         self.stored = stored
@@ -150,6 +156,7 @@ class SubmittedRun:
         self.part = None if replaces is None else replaces._replace(first=stored.first, last=stored.last)  # of it
         self.futures: list[asyncio.Future[Receipt]] = []
         self.room = RUN_BYTES
+        self.prefix = ""  # of the ids that are given when it is stored
 
 
 class DurableOutbox:
@@ -194,7 +201,6 @@ class DurableOutbox:
         self._ask_at = 0.0
         self._journal_id = journal.journal_id  # a note that has it is about messages of this node
         self._epoch = new_epoch()
-        self._id_prefix = f"{self._epoch:012x}:"
         # Streams whose receivers have other messages under their numbers: the first of these numbers, and the last.
         self._taken: dict[tuple[int, int], tuple[int, int]] = {}
         self._is_renumbering = False  # nothing else gets numbers meanwhile
@@ -337,7 +343,8 @@ class DurableOutbox:
             return
         submitted, self._submitted = self._submitted, []
         self._open.clear()
-        for stored in (run.stored for run in submitted):
+        for run in submitted:
+            stored = run.stored
             payloads, stream = stored.payloads or [], (stored.to_agent, stored.priority)
             stored.first = self._last_numbers[stream] + 1
             stored.last = self._last_numbers[stream] = stored.first + len(payloads) - 1
@@ -345,7 +352,8 @@ class DurableOutbox:
             stored.epoch, stored.oldest = self._epoch, self._oldest(*stream) or stored.first
             if stored.second_text:
                 stored.node = self._mesh.home_of(stored.to_agent) or ""
-            stored.message_id = stored.message_id or f"{self._prefix_of(stored)}{stored.first:x}"
+            run.prefix = self._prefix_of(stored)
+            stored.message_id = stored.message_id or f"{run.prefix}{stored.first:x}"
         try:
             self.table.append([run.stored for run in submitted], lambda _, error: self._stored(submitted, error))
         except JournalError as error:  # the node has left meanwhile, or there were too many streams
@@ -358,8 +366,9 @@ class DurableOutbox:
         return next((run.first for run in self.machine.runs_of(to_agent, priority)), 0)
 
     def _prefix_of(self, stored: StoredRun) -> str:
-        """The prefix of the ids of a stream's messages."""
-        return f"{self._id_prefix}{stored.to_agent:x}:{stored.priority}:"
+        """The prefix of the ids of a stream's messages. Earlier versions find a message by its journal's id."""
+        begin = self._journal_id[:6].hex() if self._mesh.knows_no_epochs(stored.to_agent) else f"{self._epoch:012x}"
+        return f"{begin}:{stored.to_agent:x}:{stored.priority}:"
 
     def _stored(self, submitted: list[SubmittedRun], error: Exception | None) -> None:
         shared = self._subtract_stored(submitted)
@@ -373,7 +382,7 @@ class DurableOutbox:
             stored = submitted_run.stored
             run = run_of(stored)
             if submitted_run.replaces is None or submitted_run.part is None:
-                progress = self._receipts.add(run, self._prefix_of(stored))
+                progress = self._receipts.add(run, submitted_run.prefix)
                 for number, future in enumerate(submitted_run.futures, run.first):
                     if not future.done():  # else the sender was cancelled, and nobody asks for the receipt
                         future.set_result(Receipt(progress, number))
@@ -558,18 +567,10 @@ class DurableOutbox:
                     self._runs[run].is_suspect = True  # it may have killed the node before an attempt was reported
         self._begin_to_move(chosen)
 
-    def workers(self, text: str, from_agent: int, *, is_taken_over: bool) -> list[int]:
-        """The agents that may have a job now.
-
-        Under a policy, a job of another sender stays on this node: others would judge it as one of this node's own.
-        """
-        found = self._mesh.workers(wanted_of(text), from_agent)
-        if is_taken_over and self._runtime.access.policy is not None:
-            return [one for one in found if self._mesh.home_of(one) == self._runtime.node_id]
-        return found
-
     def _workers_for(self, stored: StoredRun) -> list[int]:
-        return self.workers(stored.second_text, stored.senders[0], is_taken_over=bool(stored.origin))
+        """The agents that may have a job now."""
+        found = self._mesh.workers(wanted_of(stored.second_text), stored.senders[0])
+        return [one for one in found if self._mesh.may_pass_on(stored, one)] if stored.origin else found
 
     def _stand_in(self, stored: StoredRun) -> int | None:
         if stored.origin and self._runtime.access.policy is not None:

@@ -29,9 +29,10 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import Router
 from zmesh.model import MessageState
 from zmesh.registry.registry import Registry
+from zmesh.security.access import NOBODY
 from zmesh.security.policy.rules import Act
 from zmesh.security.sealing import purpose_of_message
-from zmesh.storage.messages import Membership
+from zmesh.storage.messages import Membership, StoredRun
 from zmesh.wire.data import MAX_TOLD, AskMembers, MembersNote, ReportedMember
 from zmesh.wire.limits import ATTACHMENT_BYTES
 
@@ -98,6 +99,18 @@ class Recipients:
 
     def shares_work(self, node_id: str) -> bool:
         return self._registry._is_current(node_id)
+
+    def knows_no_epochs(self, agent_id: int) -> bool:
+        node_id = self.home_of(agent_id) or self._registry._last_home_of(agent_id)
+        return node_id is not None and self._registry._is_without_tenure(node_id)
+
+    def may_pass_on(self, job: StoredRun, to_agent: int) -> bool:
+        """Another node judges the job as one of this node's own. So this node checks its first sender too."""
+        own, node_id = self._runtime.node_id, self.home_of(to_agent)
+        if node_id is None or node_id == own:
+            return node_id == own
+        senders = [(own, NOBODY), *((job.sender_node, sender) for sender in dict.fromkeys(job.senders))]
+        return all(self._runtime.access.would_admit(*sender, node_id, to_agent, job.group) for sender in senders)
 
     def stand_in(self, wanted: AnyOf, from_agent: int) -> int | None:
         if isinstance(wanted, GroupQueue):

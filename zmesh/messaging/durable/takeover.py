@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from zmesh.core.durable import InboxRun, StreamKey
-from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.incidents import IncidentKind
 from zmesh.messaging.durable.inbox import SUSPENSION_S, DurableInbox
 from zmesh.messaging.durable.outbox import (
     LOOK_S,
@@ -34,6 +34,7 @@ UNATTENDED_S: Final = (
 )
 RECALL_S: Final = 3 * LOOK_S  # a sender that has asked for a stream within this time is attending to it
 WAITING_S: Final = 15.0  # messages that have waited so long for an absent agent are a problem; a restart is quicker
+STUCK_S: Final = 120.0  # without a sign of work, while messages wait; longer than for others, since jobs take long
 REVIEW_S: Final = 2.0
 NAMED: Final = 3  # messages in the text of a problem
 
@@ -91,24 +92,24 @@ class JobTakeover:
 
         ``with_first``: also the run that is handed out, of which some messages may not have begun.
         """
-        machine, found = self._inbox.machine, dict[str, list[int]]()
+        machine, found = self._inbox.machine, dict[tuple[object, ...], list[int]]()
         for run in machine.unended_runs(stream) if with_first else machine.waiting_runs(stream):
             stored = self._inbox.stored_of(run)
             if not run.is_shared:
                 continue
-            if stored.wanted not in found:
-                found[stored.wanted] = self._workers(stored, is_served=is_served)
-            if found[stored.wanted]:
-                yield run, found[stored.wanted]
+            if (key := (stored.wanted, stored.group, stored.sender_node, *set(stored.senders))) not in found:
+                found[key] = self._workers(stored, is_served=is_served)
+            if found[key]:
+                yield run, found[key]
 
     def _workers(self, stored: StoredRun, *, is_served: bool) -> list[int]:
         try:
             if is_served and not may_overtake(stored.wanted):
                 return []
-            workers = self._outbox.workers(stored.wanted, stored.senders[0], is_taken_over=True)
+            workers = self._mesh.workers(wanted_of(stored.wanted), stored.senders[0])
         except msgspec.DecodeError:  # earlier versions do not say what a job was sent to
             return []
-        others = [one for one in workers if one != stored.to_agent]
+        others = [one for one in workers if one != stored.to_agent and self._mesh.may_pass_on(stored, one)]
         if not may_overtake(stored.wanted):  # the jobs of one key stay together
             chosen = self._mesh.stand_in(wanted_of(stored.wanted), stored.senders[0])
             return [one for one in others if one == chosen] or others[:1]
@@ -142,14 +143,16 @@ class JobTakeover:
 
 
 class WaitingMessages:
-    """Keeps a problem for each absent agent that messages in the journal have been waiting for."""
+    """Keeps a problem for each absent or stuck agent that messages in the journal have been waiting for."""
 
-    def __init__(self, incidents: IncidentLog, inbox: DurableInbox, outbox: DurableOutbox) -> None:
-        self._incidents = incidents
+    def __init__(self, runtime: NodeRuntime, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+        self._incidents = runtime.incidents
+        self._access = runtime.access
         self._inbox = inbox
         self._outbox = outbox
         self._since: dict[int, float] = {}  # by agent
         self._named: list[int] = []
+        self._stuck: list[str] = []  # the sources of problems
         self._review_at = 0.0
 
     def handle_timeout(self, now: float) -> None:
@@ -165,7 +168,26 @@ class WaitingMessages:
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=str(agent))
         self._named = list(waiting)
         for agent, runs in waiting.items():
-            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=str(agent), reason=_explain(agent, runs))
+            reason = _explain(agent, runs)
+            if self._access.policy is not None and any(run.wanted or run.origin for run, _ in runs):
+                reason += ", on this node unless the policy lets this node send such jobs to others"
+            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=str(agent), reason=reason)
+        self._review_stuck(now)
+
+    def _review_stuck(self, now: float) -> None:
+        stuck = {
+            f"durable messages for agent {agent}": (
+                f"durable messages wait for agent {agent}, which has shown no sign of work on {message_id} for "
+                f"{silent_s:.0f} s: give its work a timeout, let it await message.progress(), or start its reader"
+            )
+            for agent, message_id, silent_s in self._inbox.held_up(now, STUCK_S)
+        }
+        for source in self._stuck:
+            if source not in stuck:
+                self._incidents.end(IncidentKind.HANDLERS_STUCK, source=source)
+        self._stuck = list(stuck)
+        for source, reason in stuck.items():
+            self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
     def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[tuple[StoredRun, str]]]:
         """The runs for these agents in the inbox and in the outbox, each with what it was sent to."""
