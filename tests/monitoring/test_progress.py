@@ -206,6 +206,20 @@ async def test_requests_that_time_out_in_an_agent_count_once(mesh: SimulatedMesh
     await until(lambda: not a.problems(), "the agent is gone", 2.0)
 
 
+@simulated
+async def test_a_handler_that_blocks_beyond_the_deadline_has_failed(mesh: SimulatedMesh) -> None:
+    a = await mesh.node("a")
+    clock = node_of(a).plane.runtime.clock
+
+    def slow(message: zmesh.AgentMessage) -> None:
+        node_of(a).plane.mailboxes[9].clock = lambda: clock() + len(message.payload)  # no simulated handler takes time
+
+    seven, _ = await a.register_agent(7), await a.register_agent(9, handler=slow)
+    await ask(seven, [b""], timeout_s=0.01)
+    await ask(seven, [b"late"])
+    assert (await a.activity("a")).failures == {9: 1}
+
+
 # -- asking for problems -----------------------------------------------------------------------------------------------
 
 
