@@ -212,7 +212,8 @@ async def test_a_handler_that_blocks_beyond_the_deadline_has_failed(mesh: Simula
     clock = node_of(a).plane.runtime.clock
 
     def slow(message: zmesh.AgentMessage) -> None:
-        node_of(a).plane.mailboxes[9].clock = lambda: clock() + len(message.payload)  # no simulated handler takes time
+        mailbox = node_of(a).plane.mailboxes[9]  # no simulated handler takes time, so its clocks are put forward
+        mailbox.clock = mailbox.failures._clock = lambda: clock() + len(message.payload)
 
     seven, _ = await a.register_agent(7), await a.register_agent(9, handler=slow)
     await ask(seven, [b""], timeout_s=0.01)
