@@ -454,6 +454,24 @@ async def test_work_that_ends_its_process_is_put_off_and_named(mesh, kind):
     assert len(node.incidents("runs_left_out")) == (kind == "every")
 
 
+@directed
+async def test_kills_do_not_add_up_if_the_work_has_run_well_between_them(mesh):
+    await hub_of(mesh)
+    node, begun = await mesh.node("first"), []
+
+    async def serve():
+        begun.append(mesh.now)
+        await asyncio.Event().wait()
+
+    for count, is_killed in enumerate((True, True, False, True, True), 1):
+        await offer(node, "singleton", serve)
+        await mesh.until(lambda count=count: len(begun) == count, 5.0)
+        if not is_killed:
+            await asyncio.sleep(5.0)
+            await node.leave()
+        await node.start()
+
+
 @pytest.mark.parametrize("kind", ["singleton", "every"])
 @directed
 async def test_drains_and_cuts_do_not_count_against_work(mesh, kind):

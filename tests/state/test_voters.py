@@ -92,6 +92,11 @@ def test_the_largest_setting_decides_the_number(counts: dict[str, int], there: s
     assert Group(counts=counts).after(8, there) == voters
 
 
+def test_a_single_voter_becomes_three_before_it_becomes_five() -> None:
+    group = Group()
+    assert [len(group.after(1, "a b c d e").split()) for _ in range(6)] == [1, 1, 1, 3, 3, 5]
+
+
 def test_a_setting_outlasts_a_restart_of_its_node() -> None:
     group = Group(counts={"f": 3})
     group.after(8, "a b c d e f")

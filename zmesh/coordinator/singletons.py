@@ -59,6 +59,7 @@ REFUSED_RETRY_S: Final = 5.0  # after the policy has refused the work: the next 
 PAUSE: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
 RECOVERED_S: Final = 10.0  # without another failure after that pause, until the work no longer counts as failing
 WELL_S: Final = 600.0  # a singleton that has run for so long is not what ended the processes before
+CALM_S: Final = 5.0  # the same for one that is then cancelled, as by a cut: the fatal attempts were not in a row
 ENDING_S: Final = 10.0  # for cancelled work, before it is reported
 
 T = TypeVar("T")
@@ -167,7 +168,7 @@ class Continuous:
     def __init__(self, work: Work, store: StrongStore, attempts: Attempts, incidents: IncidentLog) -> None:
         self._work, self._store, self._attempts = work, store, attempts
         self._tasks = Tasks(incidents)
-        self._has_returned = False  # and the store does not know yet
+        self._has_ended_well = False  # and the store does not know yet
         self._is_done = False  # it returned after it had blocked beyond its lease, so the next term belongs to it
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
@@ -181,7 +182,7 @@ class Continuous:
             await attempts.wait_for_turn()
             await patiently(partial(change, self._store, (), attempts.beginning(term), ANSWER_S, term.fence))
             beside.append(self._tasks.spawn(self._forgive_later()))
-            await attempts.call(self._work, term, ending)
+            await self._call(term, ending)
         except LockLost:
             if len(beside) > 1:  # it is the user's
                 raise
@@ -191,8 +192,15 @@ class Continuous:
             for task in beside:
                 task.cancel()
         if not is_cancelled() and not term.is_lost:
-            self._has_returned, self._is_done = True, attempts.is_at_fault
+            self._has_ended_well, self._is_done = True, attempts.is_at_fault
             await patiently(partial(self.settle, ANSWER_S))
+
+    async def _call(self, term: Lock, ending: asyncio.Event) -> None:
+        began = self._store.clock()
+        try:
+            await self._attempts.call(self._work, term, ending)
+        finally:
+            self._has_ended_well = self._store.clock() - began >= CALM_S and not self._attempts.is_at_fault
 
     async def _forgive_later(self) -> None:
         await asyncio.sleep(WELL_S)
@@ -205,9 +213,9 @@ class Continuous:
             self._attempts.forgiven(has_ended=has_ended)
 
     async def settle(self, timeout_s: float) -> None:
-        if self._has_returned:
+        if self._has_ended_well:
             await self._forgive(timeout_s, has_ended=True)
-            self._has_returned = False
+            self._has_ended_well = False
         await self._attempts.settle(timeout_s)
 
 

@@ -31,7 +31,7 @@ MARK: Final = "_zmesh_is_resumable"
 NOT_RESUMABLE: Final = "NotResumable"  # the error type of a FAILURE from a handler that cannot start at an offset
 CANCELLED = "CancelledError"  # the error type of a handler that was cancelled, for a requester that returns
 RESERVED_ERRORS: Final = (UNKNOWN_AGENT, MAILBOX_FULL, NOT_RESUMABLE)
-MAX_ROUTES = 4096
+MAX_ROUTES = 1024  # from one agent to those of one node
 MAX_UNANSWERED: Final = 65_536  # requests that were read and not answered; beyond it, the oldest is forgotten
 CANCEL_PATIENCE_S: Final = 5.0  # a handler may ignore its cancellation, or wait for something that waits for this
 REPLY = Kind.REPLY  # looked up once: it is on the hot path
@@ -225,7 +225,7 @@ class ResponseSender:
         self._agent_id = agent_id
         self._most_bytes = most_bytes
         self._load = load
-        self._routes: dict[tuple[Outbox, int], Route] = {}
+        self._routes: dict[Outbox, dict[int, Route]] = {}  # then by the requester
         self._last_route: Route | None = None
 
     def answer(self, outbox: Outbox, message: ReceivedMessage, result: object) -> None:
@@ -259,11 +259,15 @@ class ResponseSender:
             outbox.append_reply(route, message._number, encode_failure(error_type, error_text))
 
     def _route(self, outbox: Outbox, to_agent: int) -> Route:
-        route = self._routes.get((outbox, to_agent))
+        routes = self._routes.get(outbox)
+        if routes is None:  # a closed link still has the frames that were not acknowledged, so it must not stay here
+            self._routes = {each: known for each, known in self._routes.items() if each.closed is None}
+            routes = self._routes[outbox] = {}
+        route = routes.get(to_agent)
         if route is None:
-            if len(self._routes) >= MAX_ROUTES:
-                self._routes.clear()  # bounded: closed sessions leave entries behind
-            route = self._routes[outbox, to_agent] = answer_route(outbox, REPLY, to_agent, self._agent_id)
+            if len(routes) >= MAX_ROUTES:
+                routes.clear()  # most are probably for agents that were closed
+            route = routes[to_agent] = answer_route(outbox, REPLY, to_agent, self._agent_id)
         return route
 
 

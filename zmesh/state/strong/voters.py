@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -122,6 +123,7 @@ class VoterPlanner:
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
         self._began_at: float | None = None
+        self._grown_at = -inf  # when a single voter became three, on the way to more
         self._there_since: dict[str, float] = {}
         self._gone_since: dict[str, float] = {}  # of the members
         self._voted: dict[str, float] = {}  # the voters that this node has seen, in order, and when each was last up
@@ -201,6 +203,11 @@ class VoterPlanner:
             if not voters:
                 return None
         elif not voters or self._should_wait(now, present, voters, soon, damaged, seating):
+            voters = list(present.voters)
+        elif len(present.voters) == 1 and len(voters) > FEWEST and heirs is None:
+            # The majority of five would be three nodes that have never voted. With three, one of those is enough.
+            voters, self._grown_at = voters[:FEWEST], now
+        elif len(voters) > len(present.voters) and now < self._grown_at + self._settings.settle_s:
             voters = list(present.voters)
         learners = tuple(name for name in members if name not in voters)
         is_same = (sorted(voters), sorted(learners)) == (sorted(present.voters), sorted(present.learners))
