@@ -54,7 +54,7 @@ async def test_who_drains_another_node_is_told_what_is_left_there_after_its_time
     began = mesh.now
     left = await a.call(a.network.drain, ANSWER_S + 1.0, node_id="b")
     assert left == zmesh.Unfinished(handlers=0, queued=1, unacknowledged=0)
-    assert mesh.now - began == pytest.approx(ANSWER_S + 1.0, abs=0.1)
+    assert ANSWER_S + 1.0 <= mesh.now - began < ANSWER_S + 1.2
 
 
 @directed

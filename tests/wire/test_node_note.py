@@ -26,7 +26,10 @@ def test_a_note_is_what_the_page_says(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     note = decode_node_note(data)
     assert type(note).__struct_config__.tag == meaning[0]
-    assert encode_node_note(note) == data
+    if name == "doing, of a node that tells no problems":  # only earlier versions write it
+        assert note.problems is None
+    else:
+        assert encode_node_note(note) == data
 
 
 def test_what_a_later_node_may_add_is_ignored() -> None:

@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Unpack
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -291,7 +291,7 @@ class SimulatedCarrier:
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
         self._host = host
         self._loop = loop
-        self._transports: list[SimulatedTransport] = []
+        self._transports: list[ref[SimulatedTransport]] = []  # each ends with its link
         self._subscriptions: list[SimulatedSubscription] = []
         self._inbound: SimulatedInbound | None = None
         self._outlet: SimulatedOutlet | None = None
@@ -309,7 +309,7 @@ class SimulatedCarrier:
 
     def new_transport(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> SimulatedTransport:
         transport = SimulatedTransport(self._host, self._loop, connected, disconnected)
-        self._transports.append(transport)
+        self._transports.append(ref(transport))
         return transport
 
     def new_inbound(self, receiver: FrameReceiver) -> SimulatedInbound:
@@ -339,8 +339,9 @@ class SimulatedCarrier:
     def disconnected(self, peer: str) -> None:
         if self._outlet is not None:
             self._outlet.forget(peer)
-        for transport in self._transports:
-            transport.notice_break()
+        for transport in [each() for each in self._transports]:
+            if transport is not None:
+                transport.notice_break()
 
 
 # -- the control plane -------------------------------------------------------------------------------------------------

@@ -159,10 +159,10 @@ class WaitingMessages:
         if now < self._review_at:
             return
         self._review_at = now + REVIEW_S
-        received, unsent = self._inbox.machine.unserved(), self._outbox.unreached()
-        self._since = {agent: self._since.get(agent, now) for agent in (*received, *unsent)}
+        unserved, unreached = self._inbox.machine.unserved(), self._outbox.unreached()
+        self._since = {agent: self._since.get(agent, now) for agent in (*unserved, *unreached)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
-        waiting = self._find(overdue.intersection(received), overdue.intersection(unsent))
+        waiting = self._find(overdue.intersection(unserved), overdue.intersection(unreached))
         for agent in self._named:
             if agent not in waiting:
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=str(agent))
