@@ -3,7 +3,8 @@
     python -m tests.mistakes.plant [WORD ...]      only those whose file or name holds one of the words
 
 A mistake is a table: its name, the ``file``, the text that is ``right`` there, the ``wrong`` one, and the ``tests`` to
-run (files or single tests, below tests/). All happens in a copy of the checkout.
+run (files or single tests, below tests/). In place of tests it may name a ``subject`` of the simulator and a ``seed``,
+which must hold without the mistake and fail with it. All happens in a copy of the checkout.
 """
 
 import os
@@ -33,17 +34,38 @@ def verdict(copy, mistake):
     if (count := source.count(mistake["right"])) != 1:
         return f"OUTDATED: its text stands {count} times in {mistake['file']}"
     compile(planted := source.replace(mistake["right"], mistake["wrong"]), path, "exec")
+    if "seed" in mistake:
+        return verdict_of_seed(copy, mistake, path, planted)
     command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-m", "not slow and not system"]
     command += [f"tests/{test}" for test in mistake["tests"]]
-    write(path, planted)
-    try:
-        done = subprocess.run(command, cwd=copy, env=os.environ | {"PYTHONPATH": str(copy)}, capture_output=True)
-    finally:
-        write(path, source)
+    done = run_with(copy, command, path, planted)
     said = (done.stdout + done.stderr).decode(errors="replace")
     if done.returncode == 1 and (failed := re.search(r"^(?:FAILED|ERROR) tests/(\S+::\S+)", said, re.MULTILINE)):
         return f"caught by {failed[1]}"
     return "MISSED" if done.returncode == 0 else f"NO VERDICT: {said[-500:]}"
+
+
+def verdict_of_seed(copy, mistake, path, planted):
+    command = [sys.executable, "-m", "zmesh.testing", "run", mistake["subject"], "--seed", str(mistake["seed"])]
+    if (done := run(copy, command)).returncode:
+        return f"NO VERDICT: the seed fails without the mistake: {done.stdout.decode()[:300]}"
+    done = run_with(copy, command, path, planted)
+    if done.returncode == 1 and done.stdout:
+        return f"caught by seed {mistake['seed']} of {done.stdout.decode().splitlines()[0]}"
+    return "MISSED" if done.returncode == 0 else f"NO VERDICT: {done.stderr.decode()[-500:]}"
+
+
+def run(copy, command):
+    return subprocess.run(command, cwd=copy, env=os.environ | {"PYTHONPATH": str(copy)}, capture_output=True)
+
+
+def run_with(copy, command, path, planted):
+    source = path.read_text(encoding="utf-8")
+    write(path, planted)
+    try:
+        return run(copy, command)
+    finally:
+        write(path, source)
 
 
 def write(path, text):

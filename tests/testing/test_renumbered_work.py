@@ -27,7 +27,7 @@ async def _start_in_the_past(mesh, node, offer):
         await node.start()
         offered = asyncio.ensure_future(offer(node))
         await asyncio.sleep(0.1)
-    await mesh.until(lambda: node.incidents("renumbered"), 10)
+    await mesh.until(lambda: node.incidents("renumbered"), 5)
     return await offered
 
 

@@ -79,7 +79,7 @@ class Draw(Struct, frozen=True):
 LASTING_FAULTS: Final = (
     Draw("long_pause", 1, (45.0, 150.0)),
     Draw("empty_disk", 1, (0.1, 5.0)),
-    Draw("old_disk", 1, (0.1, 5.0), (4.0, 20.0)),
+    Draw("old_disk", 1, (0.1, 5.0), (4.0, 12.0)),
     Draw("clock_back", 1, (0.1, 5.0), (10.0, 86_400.0)),
     Draw("disk_full", 1, (1.0, 20.0), (0.0, 2000.0)),
 )

@@ -67,6 +67,8 @@ SUBJECTS: Final = {
     "strong": "tests.subjects.strong:StrongSubject",
     "work": "tests.subjects.work:WorkSubject",
     "keyed": "tests.subjects.work:KeyedSubject",
+    "mesh": "tests.subjects.mesh:MeshSubject",
+    "mesh-small": "tests.subjects.mesh:SmallMeshSubject",
 }
 
 

@@ -314,7 +314,7 @@ class FailureDetector:
     def _accuse_at(self, neighbour: Neighbour, patience: float) -> float:
         if neighbour.probe is ProbeOutcome.REFUSED:
             return self.state.now
-        if neighbour.probe is ProbeOutcome.OPEN:
+        if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
             return neighbour.heard_at + max(self.state.settings.frozen_after_s, self.pace.accuse_after_s) * patience
         if neighbour.has_gaps:
             patience *= 2.0  # its heartbeats are more likely lost than not sent; if that continues, it counts as lossy
