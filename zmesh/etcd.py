@@ -469,11 +469,11 @@ def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
 
 def open_session(url: str) -> aiohttp.ClientSession:
     """Create an HTTP session for this server. Its only limits are those of the caller."""
-    connector = aiohttp.TCPConnector(limit=0, ssl=_tls_context() if url.startswith("https:") else True)
+    connector = aiohttp.TCPConnector(limit=0, ssl=tls_context() if url.startswith("https:") else True)
     return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
 
 
-def _tls_context() -> ssl.SSLContext:
+def tls_context() -> ssl.SSLContext:
     """A new context, since aiohttp's own has the certificate authorities from the time of its import.
 
     From Python 3.13 on, the default also demands extensions that a plain ``openssl req -x509`` leaves out. The servers'

@@ -27,7 +27,7 @@ from zmesh.discovery import consul
 from zmesh.discovery.addresses import Announcement
 from zmesh.discovery.consul import ConsulCatalog, entries_in, meta_of
 from zmesh.errors import PeerError
-from zmesh.etcd import Gateway, _tls_context
+from zmesh.etcd import Gateway, tls_context
 
 SERVERS: dict[str, Callable[[Path], CatalogServer]] = {"consul": ConsulServer, "etcd": EtcdServer}
 
@@ -385,7 +385,7 @@ def test_a_plain_authority_is_accepted_where_python_is_strict(monkeypatch: pytes
     strict = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT
     monkeypatch.setattr(ssl, "create_default_context", lambda: strict)  # as from 3.13 on
-    context = _tls_context()
+    context = tls_context()
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert (context.check_hostname, context.verify_mode) == (True, ssl.CERT_REQUIRED)
 

@@ -14,7 +14,7 @@ from dns.rdatatype import RdataType
 from tests.discovery.members import Member
 from tests.discovery.servers import ConsulServer, Dnsmasq
 from tests.integration.meshes import PATIENCE_S, in_loop, until
-from zmesh.discovery.names import _ask
+from zmesh.discovery.names import ask_servers
 
 pytestmark = pytest.mark.system
 
@@ -90,5 +90,5 @@ async def test_the_second_name_server_is_asked_while_the_first_is_silent(dns: Dn
         resolver = Resolver(configure=False)
         resolver.nameservers = [Do53Nameserver("127.0.0.1", port) for port in (silent.getsockname()[1], dns.port)]
         resolver.timeout = 2 * PATIENCE_S  # as long as the whole look-up, or longer
-        answer = await _ask(resolver, "_zmesh._tcp.mesh.test", RdataType.SRV, PATIENCE_S)
+        answer = await ask_servers(resolver, "_zmesh._tcp.mesh.test", RdataType.SRV, PATIENCE_S)
     assert sorted(record.port for record in answer) == [7700, 7710]

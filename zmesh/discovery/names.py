@@ -157,7 +157,7 @@ class DnsDiscovery:
         return resolver
 
     async def _services(self, resolver: dns.asyncresolver.Resolver, name: str, timeout_s: float) -> Records:
-        answer = await _ask(resolver, name, dns.rdatatype.SRV, timeout_s)
+        answer = await ask_servers(resolver, name, dns.rdatatype.SRV, timeout_s)
         looking = [self._place(resolver, answer, str(record.target), record.port) for record in answer]
         found = await asyncio.gather(*looking, return_exceptions=True)
         places = frozenset(place for place in found if isinstance(place, DiscoveredNode))
@@ -183,14 +183,16 @@ class DnsDiscovery:
 async def _addresses(resolver: dns.asyncresolver.Resolver, name: str) -> list[dns.resolver.Answer]:
     """The answers with IPv4 and IPv6 addresses, or with one of them. Raises ``PeerError`` if there is none."""
     kinds = (dns.rdatatype.A, dns.rdatatype.AAAA)
-    said = await asyncio.gather(*(_ask(resolver, name, kind, ANSWER_S) for kind in kinds), return_exceptions=True)
+    said = await asyncio.gather(
+        *(ask_servers(resolver, name, kind, ANSWER_S) for kind in kinds), return_exceptions=True
+    )
     answers = [answer for answer in said if isinstance(answer, dns.resolver.Answer)]
     if not answers:
         raise next(answer for answer in said if isinstance(answer, BaseException))
     return answers
 
 
-async def _ask(
+async def ask_servers(
     resolver: dns.asyncresolver.Resolver, name: str, kind: dns.rdatatype.RdataType, timeout_s: float
 ) -> dns.resolver.Answer:
     """The records of one kind, from the first server that answers. Raises ``PeerError``.

@@ -4,7 +4,6 @@ import asyncio
 from collections import Counter
 
 import pytest
-from msgspec.structs import replace
 
 import zmesh
 from tests.integration.meshes import node_of
@@ -158,8 +157,8 @@ async def test_ids_for_an_earlier_version_begin_with_the_journals_id_by_which_it
     sender = await Sender.on(a)
     await sender.knows(9)
     receipts = [await sender.send(9)]
-    known = a.network.registry._nodes["b"]
-    known.record = replace(known.record, tenure=0)
+    node_of(b.network).control.update_record(tenure=0)  # as the record of an earlier version has it
+    await asyncio.sleep(2.0)
     receipts.append(await sender.send(9))
     await sender.handled(*receipts)
     journal = node_of(a.network).durable.outbox.table.journal.journal_id[:6].hex()

@@ -97,7 +97,7 @@ class JobTakeover:
             stored = self._inbox.stored_of(run)
             if not run.is_shared:
                 continue
-            if (key := (stored.wanted, stored.group, stored.sender_node, *set(stored.senders))) not in found:
+            if (key := (stored.wanted, stored.group, stored.sender_node, *dict.fromkeys(stored.senders))) not in found:
                 found[key] = self._workers(stored, is_served=is_served)
             if found[key]:
                 yield run, found[key]
