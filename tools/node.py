@@ -29,6 +29,7 @@ import zmesh.tools.policy  # imported for its commands
 from zmesh.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, user_path
 from zmesh.errors import ConfigurationError, InvitationError, NetworkError, UsageError
 from zmesh.model import AgentMessage, MeshStatus, now_ms
+from zmesh.process.tasks import is_cancelled
 from zmesh.tools.commands import CommandContext, free_agent_id
 from zmesh.tools.console import Console, ExitCode, Report, logging_to, output_lost, run_program
 from zmesh.tools.door_server import open_door
@@ -60,6 +61,7 @@ _log = logging.getLogger("zmesh.node")
 
 PROMPT = "zmesh> "
 MOST_SHOWN = 10  # messages a second
+STOP_S = 10.0  # for the stop() of each agent
 PROMPT_TIMEOUT_S = 5.0  # for a delivery or an answer, because the user is waiting
 
 _DESCRIPTION = """\
@@ -137,7 +139,12 @@ async def _serve(
     """
     echo = echo_offer(MessagePrinter(console).show)
     async with contextlib.AsyncExitStack() as stack:
-        agents = [await stack.enter_async_context(offered(network, offer)) for offer in (echo, *offers)]
+        agents = []
+        for offer in (echo, *offers):
+            agents.append(await stack.enter_async_context(offered(network, offer)))
+            await stop.unless_set(_start(offer, agents[-1]))
+            if stop.is_set:
+                return None
         await stack.enter_async_context(open_door(network, agents[0]))
         takes_codes = network.info().has_authority and _is_typed_at(console)
         url = await stack.enter_async_context(_gateway(network, http)) if http is not None else None
@@ -548,7 +555,7 @@ def echo_offer(show: Callable[[AgentMessage], None]) -> Offer:
 
 @contextlib.asynccontextmanager
 async def offered(network: AgentNetwork, offer: Offer) -> AsyncIterator[Agent]:
-    """Register and start the agent, and stop it at the end. Raises ``ConfigurationError`` if its ``start`` fails."""
+    """Register the agent, and call its ``stop`` at the end, also if its ``start`` has failed or was cancelled."""
     agent_id = free_agent_id(network, offer.name) if offer.agent_id is None else offer.agent_id
     try:
         agent = await network.register_agent(
@@ -556,22 +563,37 @@ async def offered(network: AgentNetwork, offer: Offer) -> AsyncIterator[Agent]:
         )
     except UsageError as error:
         raise ConfigurationError(f"--agent {offer.name}: {error}") from error
-    if offer.start is not None:
-        try:
-            started = offer.start(agent)
-            if inspect.isawaitable(started):
-                await started
-        except Exception as error:
-            raise ConfigurationError(f"--agent {offer.name}: start() raised {_named(error)}") from error
     try:
         yield agent
     finally:
+        stopping = asyncio.ensure_future(_stop(offer))
         try:
-            stopped = offer.stop() if offer.stop is not None else None
-            if inspect.isawaitable(stopped):
-                await stopped
-        except Exception:  # noqa: BLE001 -- the other agents still have to stop, and the mesh to hear our goodbye
-            _log.exception("--agent %s: stop() raised", offer.name)
+            await asyncio.wait((stopping,), timeout=STOP_S)
+        finally:
+            if stopping.cancel():
+                _log.error("--agent %s: stop() has not ended within %g s, and is cancelled", offer.name, STOP_S)
+
+
+async def _start(offer: Offer, agent: Agent) -> None:
+    """Raises ``ConfigurationError``."""
+    try:
+        if offer.start is not None and inspect.isawaitable(started := offer.start(agent)):
+            await started
+    except (Exception, asyncio.CancelledError) as error:
+        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+            raise
+        raise ConfigurationError(f"--agent {offer.name}: start() raised {_named(error)}") from error
+
+
+async def _stop(offer: Offer) -> None:
+    """Raises nothing of its own: the other agents still have to stop, and the mesh to hear this node's goodbye."""
+    try:
+        if offer.stop is not None and inspect.isawaitable(stopped := offer.stop()):
+            await stopped
+    except (Exception, asyncio.CancelledError) as error:
+        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+            raise
+        _log.exception("--agent %s: stop() raised", offer.name)
 
 
 def load_offer(spec: str) -> Offer:
@@ -676,7 +698,7 @@ def _health(target: object, spec: str) -> HealthCheck | None:
     return health
 
 
-def _named(error: Exception) -> str:
+def _named(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 

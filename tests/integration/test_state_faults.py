@@ -345,6 +345,25 @@ async def test_a_member_whose_disk_is_full_has_no_vote_until_there_is_space(home
 
 @pytest.mark.system
 @in_loop
+async def test_an_only_voter_whose_disk_is_full_deletes_and_then_has_room(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        await (await mesh.node("founder")).leave_network()
+        with small_disk(home, "a") as place:
+            a = await mesh.node("a")
+            for number in range(20):
+                await a.state.strong(f"k{number}").put(bytes(400_000))
+            fill(place)
+            with suppress(zmesh.MinorityPartition):
+                while True:
+                    await a.state.strong("large", timeout_s=0.5).put(bytes(500_000))
+            await put_until_it_is_there(a, "small", b"", ConsistencyLevel.STRONG)
+            await asyncio.gather(*(a.state.strong(f"k{number}", timeout_s=PATIENCE_S).delete() for number in range(20)))
+            await put_until_it_is_there(a, "large", bytes(500_000), ConsistencyLevel.STRONG)
+            await a.leave_network()
+
+
+@pytest.mark.system
+@in_loop
 async def test_who_waits_for_a_disk_that_is_full_is_told_so(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")

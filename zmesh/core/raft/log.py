@@ -139,13 +139,13 @@ class Replica:
         configuration = next(found for index, found in reversed(self.configurations) if index <= self.commit)
         return SnapshotPoint(self.commit, self.log.term_at(self.commit) or 0, *configuration)
 
-    def snapshot_stored(self, point: SnapshotPoint) -> None:
+    def snapshot_stored(self, point: SnapshotPoint, *, needs_room: bool) -> None:
         """Note this node's new snapshot on the disk, and drop earlier entries that no follower is likely to need."""
         if point.index <= self.snapshot.index:
             return
         self.snapshot = point
         self.disk.covered(point.index)
-        kept = self.settings.kept_entries if self.log.size_bytes <= self.settings.kept_bytes else 0
+        kept = self.settings.kept_entries if self.log.size_bytes <= self.settings.kept_bytes and not needs_room else 0
         end = max(point.index - kept, self.log.base_index)
         if end > self.log.base_index:
             self.log.compact(end)

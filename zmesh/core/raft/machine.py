@@ -165,11 +165,15 @@ class Raft:
 
         The node gives up leading, sends no answer that needs the disk, and retries. If the driver cannot know whether
         the data was written (an fsync failed), it must discard this object and start again from the file.
+
+        Entries that are neither stored nor committed are dropped, as a restart would drop them. Otherwise a value that
+        a full disk refuses would hold up the votes and the deletions behind it.
         """
-        if self.replica.disk.failed(token, now + self.replica.settings.disk_retry_s):
+        replica, role = self.replica, self._role
+        if replica.disk.failed(token, now + replica.settings.disk_retry_s):
             self._snapshot_receiver.forget()
-            if not isinstance(self._role, Follower):
-                self.become_follower(now, self.replica.term)
+            follower = role if isinstance(role, Follower) else self.become_follower(now, replica.term)
+            follower.drop_after(max(replica.disk.stable, replica.commit))
         return self._finish(now)
 
     def set_floor(self, now: float, floor: LogEnd) -> list[RaftEffect]:
@@ -206,9 +210,12 @@ class Raft:
         """The position of the state machine once all effects are carried out, for a snapshot of it."""
         return self.replica.snapshot_point()
 
-    def snapshot_stored(self, now: float, point: SnapshotPoint) -> list[RaftEffect]:
-        """Note that a snapshot of the state machine at ``point`` is on the disk, and has replaced the last one."""
-        self.replica.snapshot_stored(point)
+    def snapshot_stored(self, now: float, point: SnapshotPoint, *, needs_room: bool = False) -> list[RaftEffect]:
+        """Note that a snapshot of the state machine at ``point`` is on the disk, and has replaced the last one.
+
+        With ``needs_room``, no earlier entries are kept for followers.
+        """
+        self.replica.snapshot_stored(point, needs_room=needs_room)
         return self._finish(now)
 
     def piece_read(
@@ -487,6 +494,12 @@ class Follower:
         self._must_answer = True
         if not message.runs or self._agreed <= replica.disk.stable:
             self.answer()
+
+    def drop_after(self, index: int) -> None:
+        """Drop later entries, of which no leader was told. It sends them again."""
+        if index < self.replica.log.last_index:
+            self.replica.truncate(index + 1)
+            self._agreed = min(self._agreed, index)
 
     def agreed_up_to(self, index: int) -> None:
         """Note that the log, or a snapshot that replaces it, has everything up to ``index``, which is committed."""

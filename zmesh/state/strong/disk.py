@@ -229,10 +229,13 @@ class MemberFile:
         """See ``MemberDisk``. Writes piece by piece, so that other writes can go on meanwhile."""
         snapshots, pieces = self._log.snapshots, 0
         await called_back(snapshots.begin)
-        for piece in snapshot.pieces():
-            data = encode_piece(piece)
-            await called_back(partial(snapshots.append, data))
-            pieces += 1
+        try:
+            for piece in snapshot.pieces():
+                await called_back(partial(snapshots.append, encode_piece(piece)))
+                pieces += 1
+        except JournalError:
+            await called_back(snapshots.begin)  # deletes the pieces, which may have taken the last room
+            raise
         stored = _snapshot_of(point, pieces)
         index, term, configuration, _ = stored
         await called_back(lambda done: snapshots.finish(index, term, configuration, done))

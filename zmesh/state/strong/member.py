@@ -9,7 +9,7 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import count
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
@@ -59,6 +59,7 @@ from zmesh.core.strong import (
     Watchers,
 )
 from zmesh.errors import JournalError, ProtocolViolation
+from zmesh.process.tasks import Tasks
 from zmesh.state.strong.disk import MemberDisk
 from zmesh.wire.strong import (
     CancelWatch,
@@ -90,6 +91,7 @@ logger = logging.getLogger("zmesh.strong")
 NEVER: Final = float("inf")
 # added to each timer: uvloop's timers have this resolution, and one that fires too early costs a turn of the loop
 TICK_S: Final = 0.001
+ROOM_S: Final = 1.0  # between two snapshots that are to make room on a full disk
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
 
@@ -114,6 +116,7 @@ class Member:
         server: StrongServer,
         settings: RaftSettings,
         rng: random.Random,
+        tasks: Tasks,
     ) -> None:
         """``file`` is open, and belongs to the group. ``send`` may lose a message. ``rng`` draws election timeouts."""
         self.store: KeyValueStore = file.store
@@ -126,7 +129,9 @@ class Member:
         self._encoded: tuple[Any, bytes] = (None, b"")
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks = tasks
+        self._needs_room = False  # a write has failed since the last snapshot began
+        self._room_at = 0.0  # when that may cause the next one
         self._is_storing = self._is_closed = self._is_failing = False
         self._arm()
 
@@ -161,6 +166,7 @@ class Member:
         if error is None:
             self.perform(self.machine.persisted(self._clock(), token))
         else:
+            self._needs_room = True
             self.perform(self.machine.persist_failed(self._clock(), token))
 
     def _time_out(self) -> None:
@@ -219,7 +225,8 @@ class Member:
             else:
                 self._server.applied((), term)
             index += len(payloads)
-        if not self._is_storing and self.machine.is_snapshot_due(self._clock()):
+        now = self._clock()
+        if not self._is_storing and (self.machine.is_snapshot_due(now) or (self._needs_room and now >= self._room_at)):
             self.store_snapshot()
 
     def _apply_commands(self, first: int, term: int, payloads: list[bytes]) -> None:
@@ -250,32 +257,28 @@ class Member:
         """Write a snapshot of the store as it is now, in the background."""
         if not self._is_storing:
             self._is_storing = True
-            self._spawn(self._store_snapshot())
+            self._tasks.spawn(self._store_snapshot(), "a snapshot of the strong store")
 
     async def _store_snapshot(self) -> None:
         point, snapshot = self.machine.snapshot_point(), self.store.freeze()
+        needs_room, self._needs_room = self._needs_room, False  # only a snapshot frees the room of deleted values
         try:
             await self._file.store_snapshot(point, snapshot)
             if not self._is_closed:
-                self.perform(self.machine.snapshot_stored(self._clock(), point))
+                self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
         except JournalError as error:
             logger.warning("no snapshot of the strong store could be written: %s", error)
         finally:
-            self._is_storing = False
+            self._is_storing, self._room_at = False, self._clock() + ROOM_S
 
     def _read_piece(self, effect: ReadPiece) -> None:
-        self._spawn(self._send_piece(effect))
+        self._tasks.spawn(self._send_piece(effect), "sending the strong store")
 
     async def _send_piece(self, effect: ReadPiece) -> None:
         read = await self._file.read_piece(effect)
         if read is not None and not self._is_closed:
             (data, is_last), asked = read, (effect.to, effect.point, effect.number)
             self.perform(self.machine.piece_read(self._clock(), *asked, data, is_last=is_last))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._tasks.pop)
 
     def stop(self) -> None:
         """Stop sending, answering and voting."""
@@ -287,9 +290,7 @@ class Member:
     async def close(self) -> None:
         """Stop, and wait for the work in the background."""
         self.stop()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._tasks.close()
 
     _performers: ClassVar[Mapping[type, Callable[[Member, Any], None]]] = {
         Send: _tell,

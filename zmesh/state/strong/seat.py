@@ -206,7 +206,9 @@ class Seat:
         if self._is_leaving:
             return
         settings = self._settings
-        self.member = Member(self._loop, self._clock, file, self._send, self._server, settings.raft, settings.rng)
+        self.member = Member(
+            self._loop, self._clock, file, self._send, self._server, settings.raft, settings.rng, Tasks(self._incidents)
+        )
         status = self.member.status()
         self._last_start = max(self._last_start, table[self._own][-1].start if self._own in table else 0)
         self._histories = Histories(self._own, table, status.term, status.last_index)
