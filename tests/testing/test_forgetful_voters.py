@@ -148,3 +148,17 @@ async def test_only_voter_that_was_set_back_serves_nothing_while_a_learner_knows
     with pytest.raises(zmesh.MinorityPartition):
         await _get(a)
     assert "set back: b remembers" in _complaint(a)
+
+
+@directed
+async def test_founder_that_was_set_back_to_when_it_was_alone_asks_the_members_that_came_later(mesh):
+    a = await mesh.node("a")
+    await _put(a, b"old")
+    files = a.host.disk.snapshot()
+    b, c = await mesh.node("b"), await mesh.node("c")
+    await _until_all_vote([a, b, c])
+    await _put(a, b"new")
+    await asyncio.sleep(2)
+    a.host.restore_disk(files)
+    await a.start()
+    assert await _get_soon(a) == b"new"

@@ -185,7 +185,7 @@ class Seat:
             self._take_seat(file, stored.table, stored.floor)
             if self._histories.is_log_older:
                 self._condemn("its file is older than it was when this node last ran")
-            elif self.member is not None and self.member.status().configuration.members != (self._own,):
+            elif self.member is not None and (self._others(self.member) or not self._has_met()):
                 self._check = _StartCheck()
                 self._set_floor(NO_VOTE)
 
@@ -357,14 +357,15 @@ class Seat:
 
     # -- the check at the start ----------------------------------------------------------------------------------------
 
+    def _others(self, member: Member) -> list[str]:
+        """The other members. A disk that was set back does not know those that were added since."""
+        names = dict.fromkeys((*member.status().configuration.members, *self._members_up()))
+        return [name for name in names if name != self._own]
+
     def _review_check(self, now: float, check: _StartCheck, member: Member) -> None:
         """Ask the members that are up what they remember. A request for a vote in term 0 is refused by all versions."""
         configuration = member.status().configuration
-        unheard = [
-            name
-            for name in configuration.members
-            if name != self._own and name not in check.heard and self._is_up(name)
-        ]
+        unheard = [name for name in self._others(member) if name not in check.heard and self._is_up(name)]
         is_only_voter = configuration.electorate == (self._own,)
         if check.heard or is_only_voter:
             check.until = min(check.until, now + CHECK_S)
