@@ -98,6 +98,7 @@ OPTIONS_OF_OTHERS = {
     *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
     *(
         "--pid",
+        "--timeout-keep-alive",
         "--file",
         "--detach",
         "--scale",

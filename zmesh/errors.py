@@ -215,6 +215,13 @@ class InternalError(NetworkError):
     """zmesh violated one of its own invariants. Please report it with the text."""
 
 
+class HandledElsewhere(Exception):
+    """A handler outside this process failed, for example in a browser. Its traceback is not available here.
+
+    Only the gateway's handlers raise it, so it is no part of the tree.
+    """
+
+
 def check(condition: object, what: str) -> None:
     """Raise ``InternalError`` unless ``condition`` holds.
 

@@ -233,10 +233,6 @@ class PolicyNotice(Struct, frozen=True):
 ControlNotice = PeerNotice | Incident | RenumberNotice | ExpelledNotice | PolicyNotice
 
 
-class HandledElsewhere(Exception):
-    """A handler outside this process failed, for example in a browser. Its traceback is not available here."""
-
-
 # Broadcasts that other nodes relay are signed by their origin.
 
 

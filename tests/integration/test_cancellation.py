@@ -335,15 +335,16 @@ async def test_an_answer_of_a_session_that_is_over_reaches_no_other_request(
 
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, b_handler=handler)
+        link_of(a, "b").ask_after(0)  # a renewed session begins with such a note, so both requests get one number
         old = asyncio.create_task(seven.request(9, b"old", timeout_s=FOR_EVER_S))
         await until(lambda: b.statistics().messages_delivered == 1, "the request is there")
-        link = link_of(a, "b")
-        assert list(link.requests) == [1]
+        assert list(link_of(a, "b").requests) == [2]
         give_up_peer(a, "b")
         with pytest.raises(zmesh.PeerLost):
             await old
         new = asyncio.create_task(seven.request(9, b"new", timeout_s=FOR_EVER_S))
         await until(lambda: b.statistics().messages_delivered == 2, "so is the other")
+        assert list(link_of(a, "b").requests) == [2]
         gates[b"old"].set()
         await (await seven.send(9, b"new")).delivered(PATIENCE_S)
         gates[b"new"].set()

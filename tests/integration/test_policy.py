@@ -17,6 +17,7 @@ from zmesh.core.crdt import shard_of
 from zmesh.core.raft.messages import VoteRequest
 from zmesh.errors import MessageRefused
 from zmesh.gateway.assistant import AllRights, Assistant
+from zmesh.gateway.mcp import ToolRequest
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.security import Keystore, PolicyError
 from zmesh.security.access import Refusal
@@ -478,7 +479,8 @@ async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: P
         assert answer.lines == ["added; this node may not read the sum"]
         assistant = Assistant("helper", AllRights())
         await assistant.enter(phone)
-        assert "written" in await assistant.run("put", {"key": "mail.phone", "text": "later still"}, lambda *_: None)
+        put = ToolRequest("put", {"key": "mail.phone", "text": "later still"}, None, lambda *_: None, {}, 0.0)
+        assert "written" in await assistant.run(put)
         async with (
             serving(phone, ServerSettings()) as url,
             aiohttp.ClientSession(url, headers=shown(new_token(phone))) as client,

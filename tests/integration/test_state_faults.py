@@ -376,11 +376,11 @@ async def test_who_waits_for_a_disk_that_is_full_is_told_so(home: Path, monkeypa
             with pytest.raises(zmesh.JournalError, match="free space there"):
                 await b.state.flushed()
             with pytest.raises(zmesh.MinorityPartition, match="free space there"):
-                await b.state.put("k", b"3", consistency=ConsistencyLevel.QUORUM, timeout_s=1.0)
+                await b.state.put("other", b"3", consistency=ConsistencyLevel.QUORUM, timeout_s=1.0)
             ballast.unlink()
             monkeypatch.setattr("zmesh.state.weak_store.FLUSH_S", PATIENCE_S)
             await b.state.flushed()
-            found = await a.state.get("k", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
+            found = await a.state.get("other", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)
             assert found is not None
             assert found.data == b"3"
             await b.leave_network()

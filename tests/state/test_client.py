@@ -135,7 +135,7 @@ def test_a_command_fails_when_all_who_are_up_miss_most_voters(knows: list[str], 
         return await requests.submit(SubmitCommands, b"command", 60.0).future
 
     if answer is None:
-        with pytest.raises(MinorityPartition, match=r"may only be cut off.*start x, y again.*begin a second store"):
+        with pytest.raises(MinorityPartition, match=r"start x, y again.*only cut off.*begin a second store"):
             asyncio.run(answered())
     else:
         assert asyncio.run(answered()) == answer
@@ -210,8 +210,8 @@ async def _answered_after_the_leader_stopped(size: int) -> float:
 
 
 def test_only_what_is_large_waits_longer_for_a_leader_that_may_stand_still() -> None:
-    assert asyncio.run(_answered_after_the_leader_stopped(100)) < 3.1
-    assert asyncio.run(_answered_after_the_leader_stopped(module.BATCH_BYTES + 1)) > 6.9
+    assert asyncio.run(_answered_after_the_leader_stopped(100)) < 2.1
+    assert asyncio.run(_answered_after_the_leader_stopped(module.BATCH_BYTES + 1)) > 2.9
 
 
 def _event(revision: int) -> KeyValue:

@@ -49,11 +49,12 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "http_certificate": ("c.pem", '"c.pem"', "c.pem"),
     "http_key": ("k.pem", '"k.pem"', "k.pem"),
     "http_origin": ("https://a.example", '["https://a.example"]', ("https://a.example",)),
+    "voter_count": ("3", "3", 3),
     "zone": ("hall", '"hall"', "hall"),
     "discover": ("etcd://a:1,b:2", '["etcd://a:1,b:2"]', ("etcd://a:1,b:2",)),
     "strong": ("etcd://a:1,b:2", '"etcd://a:1,b:2"', "etcd://a:1,b:2"),
 }
-SWITCHES = ("mdns", "unix_sockets", "tls", "json")
+SWITCHES = ("mdns", "unix_sockets", "tls", "json", "voter")
 
 
 def test_the_examples_cover_every_setting() -> None:

@@ -19,11 +19,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol
 
 import msgspec
 
-from zmesh.errors import MessageFailed, UnknownAgent, UsageError
+from zmesh.errors import HandledElsewhere, MessageFailed, UnknownAgent, UsageError
 from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest
 from zmesh.gateway.nesting import for_json
 from zmesh.incidents import Incident, IncidentLog
-from zmesh.interfaces import HandledElsewhere
 from zmesh.model import AgentMessage, Capability, MessageType, NodeStatus, Overflow, destination, now_ms
 from zmesh.process.tasks import Tasks
 

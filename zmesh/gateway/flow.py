@@ -14,8 +14,8 @@ from typing import Final
 from starlette.types import Send
 
 from zmesh import AgentMessage, UsageError
+from zmesh.errors import HandledElsewhere
 from zmesh.gateway.protocol import Codec, Line, PublishedOp
-from zmesh.interfaces import HandledElsewhere
 from zmesh.process.tasks import Tasks
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait

@@ -21,9 +21,8 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from zmesh.core.life import LossCause, MailboxPressure, PriorityQueue, SenderPace
-from zmesh.errors import PeerLost
+from zmesh.errors import HandledElsewhere, PeerLost
 from zmesh.incidents import IncidentKind
-from zmesh.interfaces import HandledElsewhere
 from zmesh.messaging.failures import AgentFailures
 from zmesh.messaging.handlers import (
     CANCELLED,
