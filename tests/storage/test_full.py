@@ -103,6 +103,15 @@ def test_a_full_disk(small_disk: Path) -> None:
         assert journal.losses == {}
 
 
+def test_the_first_messages_of_an_epoch_do_not_use_up_the_reserve(small_disk: Path) -> None:
+    told, first = Told(), outgoing(1, size=600_000)  # it fits into the log, and then never into the file
+    first.epoch = 5
+    with opened(small_disk / "j") as journal:
+        OutboxTable(journal).append([first], told)
+        settle(journal)
+        assert [type(error) for error in told.errors] == [JournalError]
+
+
 def test_a_full_disk_at_the_start(small_disk: Path) -> None:
     path, ballast = small_disk / "j", small_disk / "ballast"
     space = os.statvfs(small_disk)

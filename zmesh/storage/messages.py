@@ -546,7 +546,7 @@ class EpochTable:
         written = {key: list(self._epochs[key].begun) for key in self._to_write}
         self._to_write.clear()
 
-        def write(connection: sqlite3.Connection) -> None:
+        def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
             sink(connection, rows)
             for key, begun in written.items():
                 name, value = f"{self._prefix}{key.hex()}", msgpack.encode(begun)
@@ -560,7 +560,7 @@ class EpochTable:
             if done is not None:
                 done(None, error)
 
-        self._journal.submit(write, finish)
+        self._journal.store(write, rows, finish)  # not ``submit``, which may use up the reserve
 
 
 _epochs_decoder: Final = msgpack.Decoder(list[tuple[int, int]])

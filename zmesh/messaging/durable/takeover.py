@@ -50,6 +50,7 @@ class JobTakeover:
         self._since: dict[StreamKey, float] = {}  # streams whose agent or sender is away, and that others could do
         self._moving: dict[StreamKey, None] = {}
         self._look_at = 0.0
+        self._at_once = MOVED_AT_ONCE  # runs; fewer while the disk has little room
 
     def handle_timeout(self, now: float) -> None:
         if now < self._look_at:
@@ -117,14 +118,12 @@ class JobTakeover:
 
     async def _take_over(self, stream: StreamKey, *, is_served: bool) -> None:
         """Store some jobs in the outbox, then delete them from the inbox. After a crash between, both have them."""
-        machine, stored = self._inbox.machine, []
+        machine, stored, at_once = self._inbox.machine, [], self._at_once
         try:
             # A job that waits for its next attempt stays.
             busy = machine.blocked_after(self._runtime.clock(), stream, 0.0) if is_served else None
             jobs = (job for job in self._jobs(stream, is_served=is_served) if job[0].first > (busy or 0))
-            copies = [
-                (run, workers, await self._inbox.copy_of(run)) for run, workers in list(islice(jobs, MOVED_AT_ONCE))
-            ]
+            copies = [(run, workers, await self._inbox.copy_of(run)) for run, workers in list(islice(jobs, at_once))]
             for _, _, copy in copies:
                 if copy is not None and not is_served:
                     copy.is_suspect = True  # it may have killed the last process before its attempt was counted
@@ -135,7 +134,8 @@ class JobTakeover:
             }
             outcomes = await asyncio.gather(*storing.values(), return_exceptions=True)
             stored = [run for run, outcome in zip(storing, outcomes, strict=True) if not isinstance(outcome, Exception)]
-            if len(stored) == MOVED_AT_ONCE:
+            self._at_once = 1 if len(stored) < len(storing) else min(2 * at_once, MOVED_AT_ONCE)
+            if len(stored) == at_once:
                 self._look_at = 0.0  # there are more
         finally:
             del self._moving[stream]
