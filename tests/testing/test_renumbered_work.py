@@ -35,8 +35,10 @@ async def _start_in_the_past(mesh, node, offer):
 async def test_keyed_agents_of_a_renumbered_node_get_requests(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     await a.call(a.network.state.strong("key").put, b"")
-    agents = await _start_in_the_past(mesh, b, _offer)
-    assert (await b.call(agents.request, "key", timeout_s=5.0)).payload == b"key"
+    await _start_in_the_past(mesh, b, _offer)
+    await asyncio.sleep(2.0)
+    agents = await a.call(a.network.coordinator.keyed, "named")
+    assert (await a.call(agents.request, "key", timeout_s=5.0)).payload == b"key"
 
 
 @pytest.mark.slow
