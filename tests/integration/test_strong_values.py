@@ -296,6 +296,8 @@ async def test_versioned_bytes_can_be_strong_and_quorums_have_their_placement(ho
 async def test_a_node_with_an_etcd_says_so_to_one_without(home: Path, etcd: Etcd) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.node("a"), await mesh.node("b", strong=etcd.address)
+        assert not (await a.state.strong_status()).voters
+        assert "strong_store_differs" not in {one.kind for one in inspect_node(b).incidents}, "it has only asked"
         node_of(a).shared.channel.send("b", Service.RAFT, b"from the leader")
         await until(lambda: "strong_store_differs" in {one.kind for one in inspect_node(b).incidents}, "it was told")
         assert await b.state.strong("k").put(b"1")

@@ -64,6 +64,7 @@ from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.process.tasks import Tasks
 from zmesh.state.channel import Channel, Service
 from zmesh.state.strong.store import TIMEOUT_S, ChangesGone, StrongStore
+from zmesh.wire.strong import DescribeGroup, NotLeader, decode_strong, encode_strong
 
 SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last renewal
 IF_SILENT: Final = "; whether a change was made is unknown"
@@ -89,10 +90,17 @@ class EtcdService:
     ) -> None:
         """Raises ``ConfigurationError``."""
         self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s, incidents)
-        self._incidents, self._tasks = incidents, Tasks(incidents)
+        self._channel, self._incidents, self._tasks = channel, incidents, Tasks(incidents)
         self._checking: asyncio.Task[None] | None = None
         channel.listen(Service.RAFT, self._refuse)
-        channel.listen(Service.STRONG, self._refuse)
+        channel.listen(Service.STRONG, self._receive)
+
+    def _receive(self, node_id: str, payload: bytes) -> None:
+        """A node that only asks whether there is a store, as ``zmesh doctor`` does, uses no other one."""
+        if isinstance(message := decode_strong(payload), DescribeGroup):
+            self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))
+        else:
+            self._refuse(node_id, payload)
 
     def _refuse(self, node_id: str, _payload: bytes) -> None:
         reason = (

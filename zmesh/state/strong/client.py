@@ -696,7 +696,8 @@ class GroupRequests:
                     return answer
                 if isinstance(answer, NotLeader) and answer.voters and (missing := self.missing(answer.voters)):
                     missed[target] = missing
-            if not self._leader and (missing := self._missed_by_all(self.members(), missed)):
+            # ``members`` creates the store, which a question to one node must not do
+            if not (node_id or self._leader) and (missing := self._missed_by_all(self.members(), missed)):
                 raise _majority_lost(missing, is_sent=True)
             await asyncio.sleep(RETRY.first_s)
         raise self._is_closed or _no_answer(is_sent=True)
