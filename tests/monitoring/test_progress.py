@@ -212,8 +212,8 @@ async def test_a_handler_that_blocks_beyond_the_deadline_has_failed(mesh: Simula
     clock = node_of(a).plane.runtime.clock
 
     def slow(message: zmesh.AgentMessage) -> None:
-        mailbox = node_of(a).plane.mailboxes[9]  # no simulated handler takes time, so its clocks are put forward
-        mailbox.clock = mailbox.failures._clock = lambda: clock() + len(message.payload)
+        mailbox = node_of(a).plane.mailboxes[9]  # no simulated handler takes time, so its clock is put forward
+        mailbox.clock = lambda: clock() + len(message.payload)
 
     seven, _ = await a.register_agent(7), await a.register_agent(9, handler=slow)
     await ask(seven, [b""], timeout_s=0.01)

@@ -31,6 +31,9 @@ class AgentFailures:
         if count and deadline is not None and self._clock() > deadline - EARLY_S:
             self._add(TIMED_OUT, count)
 
+    def answered_late(self) -> None:
+        self._add(TIMED_OUT, 1)
+
     def _add(self, error: str, count: int) -> None:
         self.count += count
         self.errors.pop(error, None)

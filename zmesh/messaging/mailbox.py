@@ -289,7 +289,7 @@ class Mailbox:
                 self._finished(batch, message)
                 return
         if message is not None and deadline is not None and self.clock() > deadline:
-            self.failures.given_up(deadline)  # its handler has never waited, so nothing could cancel it
+            self.failures.answered_late()  # its handler has never waited, so nothing could cancel it
 
     async def _send_result(self, batch: Batch, answers_to: Outbox, message: ReceivedMessage, result: Any) -> Any:
         """Send the items of a stream. For a request that wants no items, return them joined as one answer."""
