@@ -146,7 +146,8 @@ def _open_with_reserve(path: Path, schema: Schema) -> OpenedFile:
     except sqlite3.Error as error:
         if not is_of_full_disk(error) or not path.exists():
             raise
-    with reserve_of(path).lent(LEAST_BYTES):
+    reserve = reserve_of(path)
+    with reserve.lent(max(reserve.held, LEAST_BYTES)):
         return _open_or_replace(path, schema)
 
 
