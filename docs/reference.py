@@ -104,7 +104,7 @@ GIVEN: Final = (
 # Members without an underscore that other modules of zmesh use, and users do not.
 INTERNAL: Final[Mapping[str, str]] = {
     "Agent": "queues plain_route forget_routes forget_route",
-    "Coordination": "rest leave resume unfinished",
+    "Coordination": "rest leave renumbered resume unfinished",
     "CoroutineProcess": "loop bury next_deadline",
     "DeadLetter": "message",
     "Disk": "fail_sometimes make_room sync",
@@ -115,7 +115,7 @@ INTERNAL: Final[Mapping[str, str]] = {
     "Process": "bury",
     "Singleton": "begin pause known is_offered nodes_changed",
     "StoredDeadLetters": "inbox",
-    "KeyedAgents": "answer begin close leave_within nodes_changed owned rest",
+    "KeyedAgents": "answer begin close leave_within nodes_changed owned rename rest",
     "MachineProcess": "bury next_deadline",
     "Registry": "names records_up address_of home_of incarnation_of is_alive check_alive capable "
     "is_offered queues_of members is_there distance_to forget_agents forget close "

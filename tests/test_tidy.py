@@ -28,6 +28,25 @@ SLEEPS = {"time.sleep", "asyncio.sleep", "sleep"}
 SIMULATOR = re.compile(r"\b(Simulation|VirtualLoop)\b|\bdirect\(|^from tests\.(testing|[\w.]+\.simulated)\b", re.M)
 PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are public names of named tuples
 PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
+# Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
+AWAITED_TASKS = {
+    "zmesh/control/planes.py": 1,
+    "zmesh/coordinator/pairing.py": 2,
+    "zmesh/coordinator/singletons.py": 1,
+    "zmesh/discovery/mdns.py": 1,
+    "zmesh/discovery/names.py": 1,
+    "zmesh/discovery/search.py": 1,
+    "zmesh/etcd.py": 1,
+    "zmesh/gateway/events.py": 3,
+    "zmesh/gateway/live.py": 1,
+    "zmesh/gateway/websocket.py": 1,
+    "zmesh/messaging/handlers.py": 2,
+    "zmesh/messaging/routing.py": 2,
+    "zmesh/node.py": 2,
+    "zmesh/process/loop.py": 1,
+    "zmesh/process/tasks.py": 1,
+    "zmesh/registry/health.py": 1,
+}
 LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
 
 
@@ -90,6 +109,14 @@ def test_unit_tests_wait_for_conditions_and_not_for_time() -> None:
 
 
 # -- private names of zmesh in tests -----------------------------------------------------------------------------------
+
+
+def test_background_tasks_start_in_one_way() -> None:
+    """A bare task that nobody awaits can die in silence: use ``Tasks.keep`` or ``Tasks.spawn``."""
+    library = [path for path in SHIPPED if _name(path).startswith("zmesh/") and "/testing/" not in _name(path)]
+    starts = re.compile(r"\b(?:create_task|ensure_future)\(")
+    found = {_name(path): len(starts.findall(path.read_text(encoding="utf-8"))) for path in library}
+    assert {name: count for name, count in found.items() if count} == AWAITED_TASKS
 
 
 @pytest.mark.slow

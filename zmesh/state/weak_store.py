@@ -198,7 +198,7 @@ class WeakStore:
 
     def _open_soon(self) -> asyncio.Task[None]:
         if self._opening is None or self._opening.done():
-            self._opening = self._loop.create_task(self._open(), name="zmesh weak store")
+            self._opening = self.tasks.spawn(self._open(), "weak store")
         return self._opening
 
     async def _open(self) -> None:
