@@ -1,7 +1,7 @@
 """Whole nodes with default settings, every kind of work at once, and the faults that last.
 
 Nothing that was acknowledged may be lost, except with its only disk. After the faults, each kind of work must go on at
-each node within ten seconds.
+each node within ten seconds; on lines that are too slow for the default preset, within twenty.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ SENDER, MAILBOX, WORKER, TELLER, ECHO, LISTENER = range(100, 700, 100)  # agent 
 PACE_S: Final = 2.0  # between two calls of one kind, at most
 PATIENCE_S: Final = 5.0
 RECOVERY_S: Final = 10.0  # without faults, after which all is passed on and everybody has caught up
+SLOW_LINE_S: Final = 0.05  # mean delay from which leases are trusted for seconds, and a take-over waits that long
 TELLING_S: Final = 3.0  # in which members learn how far each other's disks are
 LOOK_S: Final = 0.5
 FORGETTING: Final = ("empty_disk", "old_disk")
@@ -98,7 +99,7 @@ class Node(strong.Clients):
         self._heard: dict[tuple[str, str], int] = {}  # the last broadcast of each process
 
     async def run(self) -> None:
-        network, number = self._network, self._host.number
+        network, number = self.network, self.host.number
         await network.join_network()
         self._agent = await network.register_agent(SENDER + number)
         await network.register_agent(MAILBOX + number, handler=self._take)
@@ -107,19 +108,19 @@ class Node(strong.Clients):
         await (await network.register_agent(TELLER + number, handler=self._take)).join_group("jobs", queue="tellers")
         await (await network.register_agent(LISTENER + number, handler=self._hear)).join_group("news")
         self._accounts = await network.coordinator.keyed(
-            "account", partial(work.Account, self._records.ledger, self._host)
+            "account", partial(work.Account, self._records.ledger, self.host)
         )
         await network.coordinator.singleton("scheduler", self._schedule)
         acts = {
             "strong keys": self._use_value,
             "announcing": self._announce,
             "QUORUM": self._use_quorum,
-            "adding": self._add,
+            "adding": self.add_element,
             "keyed agents": self._pay,
             "durable sends": self._post,
             "publishing": self._publish,
             "requests": self._ask,
-            "reading": self._finish,
+            "reading": self.finish,
         }
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch())
@@ -132,8 +133,8 @@ class Node(strong.Clients):
             with suppress(*EXPECTED):
                 async with asyncio.timeout(PATIENCE_S):
                     await act()
-                self._records.did(self._name, kind, begun_at)
-            await asyncio.sleep(LOOK_S if self._book.is_calm else self._chance.uniform(0.0, PACE_S))
+                self._records.did(self.name, kind, begun_at)
+            await asyncio.sleep(LOOK_S if self.book.is_calm else self.chance.uniform(0.0, PACE_S))
 
     def _stamp(self, kind: str) -> bytes:
         """A text of its own that says what it is for, who has made it, and when."""
@@ -147,54 +148,54 @@ class Node(strong.Clients):
 
     async def _announce(self) -> None:
         stamp = self._stamp("watch")
-        records, state = self._records, self._network.state
+        records, state = self._records, self.network.state
         records.revisions[stamp] = await state.strong("watched").put(stamp)
-        if not records.all_vote and len((await state.strong_status()).voters) == len(self._nodes):
+        if not records.all_vote and len((await state.strong_status()).voters) == len(self.nodes):
             records.all_vote = True
 
     async def _watch(self) -> None:
         while True:
             values: list[bytes] = []
-            self._records.watches.append((self._name, values))
+            self._records.watches.append((self.name, values))
             with suppress(*EXPECTED):
-                async for value in self._network.state.strong("watched").watch():
+                async for value in self.network.state.strong("watched").watch():
                     if value is not None:
                         values.append(value)
-                        self._arrived(value, self._name)
+                        self._arrived(value, self.name)
             await asyncio.sleep(LOOK_S)
 
-    async def _add(self) -> None:
-        if not self._records.goes_on(self._name, "adding"):  # then it stops, so that all can read the same
-            await super()._add()
-            self._records.added[next(reversed(self._book.added))] = self._name, self._world.now
+    async def add_element(self) -> None:
+        if not self._records.goes_on(self.name, "adding"):  # then it stops, so that all can read the same
+            await super().add_element()
+            self._records.added[next(reversed(self.book.added))] = self.name, self._world.now
 
-    async def _finish(self) -> None:
+    async def finish(self) -> None:
         """In the calm, read everything."""
-        if self._book.is_calm:
-            client, state = self._new_name(), self._network.state
-            reads = [self._read(client + key, state.strong(key)) for key in strong.KEYS]
-            await _all(*reads, *(self._read_quorum(client + name, f"latest/{name}") for name in self._nodes))
+        if self.book.is_calm:
+            client, state = self._new_name(), self.network.state
+            reads = [self.read(client + key, state.strong(key)) for key in strong.KEYS]
+            await _all(*reads, *(self._read_quorum(client + name, f"latest/{name}") for name in self.nodes))
             count, elements = await state.counter("count").value(), await state.set("elements").value()
-            self._book.finished[self._name] = strong.Contents(count, tuple(sorted(elements)), ())
+            self.book.finished[self.name] = strong.Contents(count, tuple(sorted(elements)), ())
 
     # -- work that is done once ----------------------------------------------------------------------------------------
 
     async def _schedule(self, term: Lock) -> None:
-        book, shift = self._records.shifts, work.Shift("scheduler", self._host, self._run, term)
+        book, shift = self._records.shifts, work.Shift("scheduler", self.host, self.life, term)
         book.begin(shift)
         try:
             while True:
                 book.step(shift)
                 begun_at = self._world.now
                 with suppress(LockLost, MinorityPartition):
-                    book.wrote(shift, await self._network.state.strong("scheduler").put(b"", fence=term.fence))
+                    book.wrote(shift, await self.network.state.strong("scheduler").put(b"", fence=term.fence))
                     self._records.did("", "the singleton", begun_at)
                 await asyncio.sleep(1.0)
         finally:
             book.end(shift)
 
     async def _pay(self) -> None:
-        await _all(*map(self._pay_into, work.KEYS if self._book.is_calm else [self._chance.choice(work.KEYS)]))
+        await _all(*map(self._pay_into, work.KEYS if self.book.is_calm else [self.chance.choice(work.KEYS)]))
 
     async def _pay_into(self, key: str) -> None:
         ledger = self._records.ledger
@@ -205,9 +206,9 @@ class Node(strong.Clients):
     # -- messages ------------------------------------------------------------------------------------------------------
 
     async def _post(self) -> None:
-        to = self._nodes if self._book.is_calm else [self._chance.choice(self._nodes)]
+        to = self.nodes if self.book.is_calm else [self.chance.choice(self.nodes)]
         for kind in (*(f"mail-to-{name}" for name in to), "job", "queue"):
-            if self._records.goes_on(self._name, kind):
+            if self._records.goes_on(self.name, kind):
                 continue  # so that all can be handled
             stamp, receiver = self._stamp(kind), kind.partition("mail-to-")[2]
             if kind == "queue":
@@ -215,7 +216,7 @@ class Node(strong.Clients):
             else:
                 target = MAILBOX + self._world.host(receiver).number if receiver else Capability("work")
                 await self._agent.send(target, stamp, durable=True)
-            self._records.letters[stamp] = Letter(self._name, receiver, self._world.now)
+            self._records.letters[stamp] = Letter(self.name, receiver, self._world.now)
 
     async def _take(self, message: AgentMessage) -> None:
         await asyncio.sleep(0.02)
@@ -223,23 +224,23 @@ class Node(strong.Clients):
         self._arrived(message.payload, message.payload.split()[1].decode().partition(".")[0])
 
     async def _publish(self) -> None:
-        await self._agent.publish("news", self._stamp(f"news-of-{self._name}"))
+        await self._agent.publish("news", self._stamp(f"news-of-{self.name}"))
 
     def _hear(self, message: AgentMessage) -> None:
         name, run, number = message.payload.decode().split()[1].split(".")
         if int(number) <= self._heard.get((name, run), 0):
-            self._world.fail(self._host, f"a broadcast of {name} comes twice, or out of order")
+            self._world.fail(self.host, f"a broadcast of {name} comes twice, or out of order")
         self._heard[name, run] = int(number)
-        self._arrived(message.payload, self._name)
+        self._arrived(message.payload, self.name)
 
     async def _ask(self) -> None:
-        everybody = [ECHO + number for number in range(len(self._nodes))]
-        await _all(*map(self._echo, [Capability("echo"), *(everybody if self._book.is_calm else ())]))
+        everybody = [ECHO + number for number in range(len(self.nodes))]
+        await _all(*map(self._echo, [Capability("echo"), *(everybody if self.book.is_calm else ())]))
 
     async def _echo(self, to: int | Capability) -> None:
         stamp = self._stamp("request")
         if (await self._agent.request(to, stamp, timeout_s=PATIENCE_S, idempotent=True)).payload != stamp:
-            self._world.fail(self._host, "a request gets the answer to another one")
+            self._world.fail(self.host, "a request gets the answer to another one")
 
 
 async def _all(*calls: Awaitable[object]) -> None:
@@ -345,7 +346,7 @@ class MeshSubject(Subject):
         "mesh",
         nodes=5,
         fault_s=24.0,
-        settle_s=RECOVERY_S,
+        settle_s=2 * RECOVERY_S,
         faults_per_minute=20.0,
         max_loss=0.01,
         draws=(
@@ -388,9 +389,12 @@ class MeshSubject(Subject):
         stale = [pair for pair in wanted if not records.goes_on(*pair)]
         found = [f"{kind} stands still{name and ' on '}{name}" for name, kind in stale] + records.unhandled()
         found = found or (records.state.lost() if len(records.state.finished) == len(names) else ["some have not read"])
-        if not found or self.world.now >= records.calm_at + self.scenario.settle_s:
+        is_late = self.world.now > records.calm_at + RECOVERY_S
+        if not found or is_late:
             for what in records.violations():
                 self.world.fail(None, what)
+        if found and is_late and self.scenario.delay_s[1] < SLOW_LINE_S:
+            self.world.fail(None, f"after {RECOVERY_S:g} s without faults: {'; '.join(found)}")
         return found
 
 

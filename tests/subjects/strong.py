@@ -132,17 +132,17 @@ class Clients:
     """Of one node, from its start to its end."""
 
     def __init__(self, place: Place, host: Host, book: Book, nodes: tuple[str, ...]) -> None:
-        self._place, self._host, self._book, self._nodes = place, host, book, nodes
-        self._name, self._run = place.name, host.run
-        self._network = place.network
-        self._chance = place.random("clients")
+        self._place, self.host, self.book, self.nodes = place, host, book, nodes
+        self.name, self.life = place.name, host.run
+        self.network = place.network
+        self.chance = place.random("clients")
         self._calls = 0
         self._leaving = asyncio.Event()
         self._is_to_hand_over = False
 
     async def run(self) -> None:
         """Until the process ends, or is told to leave."""
-        await self._network.join_network()
+        await self.network.join_network()
         clients = asyncio.create_task(self._work())
         leaving = asyncio.create_task(self._leaving.wait())
         await asyncio.wait((clients, leaving), return_when=asyncio.FIRST_COMPLETED)
@@ -151,7 +151,7 @@ class Clients:
         clients.cancel()
         await asyncio.gather(clients, return_exceptions=True)
         async with asyncio.timeout(LEAVE_S):
-            await self._network.leave_network()
+            await self.network.leave_network()
 
     def leave(self, _now: float) -> None:
         """Leave the network and end."""
@@ -162,31 +162,38 @@ class Clients:
 
     async def _work(self) -> None:
         async with asyncio.TaskGroup() as group:
-            for act in (self._use_value, self._use_value, self._use_lists, self._use_lock, self._add, self._use_quorum):
+            for act in (
+                self._use_value,
+                self._use_value,
+                self._use_lists,
+                self._use_lock,
+                self.add_element,
+                self._use_quorum,
+            ):
                 group.create_task(self._repeat(act))
         while True:
-            await self._try(self._finish)
+            await self._try(self.finish)
             await asyncio.sleep(0.5)
 
     async def _repeat(self, act: Callable[[], Awaitable[None]]) -> None:
-        while not self._book.is_calm:
+        while not self.book.is_calm:
             await self._try(act)
-            await asyncio.sleep(self._chance.uniform(0.0, self._book.pace_s))
+            await asyncio.sleep(self.chance.uniform(0.0, self.book.pace_s))
 
     async def _try(self, act: Callable[[], Awaitable[None]]) -> None:
         """Make one call, sometimes with a timeout too short for the answer."""
-        patience_s = self._chance.choice(PATIENCE_S) if self._chance.random() < 0.1 else None
+        patience_s = self.chance.choice(PATIENCE_S) if self.chance.random() < 0.1 else None
         try:
             async with asyncio.timeout(patience_s):
                 await act()
         except (InternalError, UsageError):
             raise
         except (NetworkError, TimeoutError) as error:
-            self._book.refused[type(error).__name__] += 1
+            self.book.refused[type(error).__name__] += 1
 
     def _new_name(self) -> str:
         self._calls += 1
-        return f"{self._name}.{self._run}.{self._calls}"
+        return f"{self.name}.{self.life}.{self._calls}"
 
     # -- strong keys ---------------------------------------------------------------------------------------------------
 
@@ -194,36 +201,36 @@ class Clients:
         if self._is_to_hand_over:
             self._is_to_hand_over = False
             await self._hand_over()
-        key, client, chance = self._chance.choice(KEYS), self._new_name(), self._chance.random()
-        value = self._network.state.strong(key)
+        key, client, chance = self.chance.choice(KEYS), self._new_name(), self.chance.random()
+        value = self.network.state.strong(key)
         if chance < 0.4:
-            await self._read(client, value)
+            await self.read(client, value)
         elif chance < 0.7:
-            with self._book.values.call(client, Put(key, client.encode())):
+            with self.book.values.call(client, Put(key, client.encode())):
                 await value.put(client.encode())
         elif chance < 0.75:
-            with self._book.values.call(client, Delete(key)) as call:
+            with self.book.values.call(client, Delete(key)) as call:
                 call.result = await value.delete()
         else:
-            expected = await self._read(client, value)
-            with self._book.values.call(client, CompareAndSet(key, expected, client.encode())) as call:
+            expected = await self.read(client, value)
+            with self.book.values.call(client, CompareAndSet(key, expected, client.encode())) as call:
                 call.result = await value.compare_and_set(expected, client.encode())
 
     async def _hand_over(self) -> None:
-        state = self._network.state
+        state = self.network.state
         with suppress(UsageError):  # there is no store yet, or nobody else has a vote
             await state.strong_transfer(timeout_s=1.0)
 
-    async def _read(self, client: str, value: StrongValue) -> bytes | None:
-        with self._book.values.call(client, Get(value.key)) as call:
+    async def read(self, client: str, value: StrongValue) -> bytes | None:
+        with self.book.values.call(client, Get(value.key)) as call:
             call.result = await value.get()
         found: bytes | None = call.result
         return found
 
     async def _use_lists(self) -> None:
-        keys, client = self._chance.sample(LISTS, 2), self._new_name()
+        keys, client = self.chance.sample(LISTS, 2), self._new_name()
         steps: list[Any] = [ReadList(key) for key in keys]
-        if self._chance.random() < 0.7:
+        if self.chance.random() < 0.7:
             steps += [Append(key, client) for key in keys]
 
         async def change(transaction: Running) -> list[tuple[str, ...]]:
@@ -233,14 +240,14 @@ class Clients:
                     transaction.put(key, value + client.encode() + b" ")
             return [tuple(value.decode().split()) for value in found]
 
-        with self._book.lists.call(client, Transaction(tuple(steps))) as call:
-            found = await self._network.state.transact(change)
+        with self.book.lists.call(client, Transaction(tuple(steps))) as call:
+            found = await self.network.state.transact(change)
             call.result = (*found, *[None] * (len(steps) - len(keys)))
 
     async def _use_lock(self) -> None:
-        client, book = self._new_name(), self._book
-        lock = self._network.coordinator.lock(LOCK, ttl_s=TTL_S, timeout_s=5.0)
-        claim = Claim(client, self._host, self._run, lock)
+        client, book = self._new_name(), self.book
+        lock = self.network.coordinator.lock(LOCK, ttl_s=TTL_S, timeout_s=5.0)
+        claim = Claim(client, self.host, self.life, lock)
         with book.locks.call(client, Acquire(LOCK)) as call:
             await lock.acquire()
             if lock.is_held:
@@ -249,52 +256,52 @@ class Clients:
             else:
                 call.fail()  # it came when the lease was over, and its holder knows
         try:
-            await asyncio.sleep(self._chance.uniform(0.0, self._chance.choice(HELD_S)))
+            await asyncio.sleep(self.chance.uniform(0.0, self.chance.choice(HELD_S)))
         finally:
             await lock.release()
 
     # -- the weak store ------------------------------------------------------------------------------------------------
 
-    async def _add(self) -> None:
-        state, element = self._network.state, self._chance.getrandbits(60)
-        self._book.begun[element] += 1
+    async def add_element(self) -> None:
+        state, element = self.network.state, self.chance.getrandbits(60)
+        self.book.begun[element] += 1
         await state.counter("count").add()
         await state.set("elements").add(element)
         await state.flushed()
-        self._book.added[element] += 1
+        self.book.added[element] += 1
 
     async def _use_quorum(self) -> None:
         """Each node writes to a key of its own, and reads any."""
-        state, client = self._network.state, self._new_name()
-        if self._chance.random() < 0.5:
-            key = f"latest/{self._name}"
-            with self._book.latest.call(client, Put(key, client.encode())):
+        state, client = self.network.state, self._new_name()
+        if self.chance.random() < 0.5:
+            key = f"latest/{self.name}"
+            with self.book.latest.call(client, Put(key, client.encode())):
                 await state.put(key, client.encode(), consistency=QUORUM)
         else:
-            await self._read_quorum(client, f"latest/{self._chance.choice(self._nodes)}")
+            await self._read_quorum(client, f"latest/{self.chance.choice(self.nodes)}")
 
     async def _read_quorum(self, client: str, key: str) -> bytes | None:
-        with self._book.latest.call(client, Get(key)) as call:
-            found = await self._network.state.get(key, consistency=QUORUM)
+        with self.book.latest.call(client, Get(key)) as call:
+            found = await self.network.state.get(key, consistency=QUORUM)
             call.result = None if found is None else found.data
         data: bytes | None = call.result
         return data
 
     # -- in the calm ---------------------------------------------------------------------------------------------------
 
-    async def _finish(self) -> None:
+    async def finish(self) -> None:
         """Write and read at every level. Only a node that reaches the others can do that."""
-        client, state = self._new_name(), self._network.state
-        with self._book.values.call(client, Put(client, b"")):
+        client, state = self._new_name(), self.network.state
+        with self.book.values.call(client, Put(client, b"")):
             await state.strong(client).put(b"")
         for key in KEYS:
-            await self._read(client, state.strong(key))
+            await self.read(client, state.strong(key))
         await self._use_lists()
-        async with self._network.coordinator.lock(LOCK, ttl_s=TTL_S, timeout_s=10.0):
+        async with self.network.coordinator.lock(LOCK, ttl_s=TTL_S, timeout_s=10.0):
             await state.put(client, b"", consistency=QUORUM)
-        latest = [await self._read_quorum(client, f"latest/{name}") for name in self._nodes]
+        latest = [await self._read_quorum(client, f"latest/{name}") for name in self.nodes]
         count, elements = await state.counter("count").value(), await state.set("elements").value()
-        self._book.finished[self._name] = Contents(count, tuple(sorted(elements)), tuple(latest))
+        self.book.finished[self.name] = Contents(count, tuple(sorted(elements)), tuple(latest))
 
 
 PACES_S: Final = (0.1, 0.5, 1.0)

@@ -80,7 +80,8 @@ class World:
 
     def take_statistics(self, network: AgentNetwork) -> None:
         statistics = network.statistics()
-        self.failed_over, self.moved = statistics.requests_failed_over, statistics.queued_moved
+        self.failed_over = statistics.requests_failed_over + statistics.requests_hedged  # a lost node is late first
+        self.moved = statistics.queued_moved
 
     def wrongs(self) -> Iterator[str]:
         """What must not be."""
