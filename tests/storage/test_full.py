@@ -17,6 +17,7 @@ from tests.storage.makers import Told, in_a_child, numbers_of, opened, outgoing,
 from zmesh.errors import JournalError
 from zmesh.storage.journal import Journal, wait_for
 from zmesh.storage.messages import MESSAGES_FILE, OutboxTable
+from zmesh.storage.raft_log import RAFT_FILE, RaftLog, StoredEntries
 from zmesh.storage.shards import SHARDS_FILE, Shards
 
 LIMITED = """
@@ -225,6 +226,20 @@ def test_shared_values_that_have_filled_the_disk_can_be_removed(disk):
         hog(disk)
         store(dict.fromkeys(keys[:10]))
         assert len(shards.load_now(0).items) == len(keys) - 10
+
+
+def test_a_large_entry_of_the_strong_store_gets_the_headroom_only_if_it_asks(disk):
+    with opened(disk / "j", RAFT_FILE) as journal:
+        log = RaftLog(journal)
+
+        def write(index, size, **options):
+            wait_for(lambda done: log.write([StoredEntries(index, 1, 0, [bytes(size)])], done=done, **options))
+
+        (disk / "ballast").write_bytes(bytes(shutil.disk_usage(disk).free - 700_000))
+        write(1, 10)  # a small one gets it, and must not open it to the next
+        with pytest.raises(JournalError, match="the disk is full"):
+            write(2, 20_000)
+        write(2, 20_000, may_use_headroom=True)
 
 
 def test_a_node_starts_again_and_again_on_a_disk_without_a_free_block(disk):

@@ -134,9 +134,9 @@ class Journal:
         """
         self._put(Removal(work, items, done, may_wait=may_wait))
 
-    def claim(self, size: int) -> None:
+    def claim(self, size: int, *, may_use_headroom: bool = False) -> None:
         """Call this in a task before it adds so many bytes. It ends the task if no reserve would be left."""
-        self._claim(size, may_use_headroom=size <= SMALL_BYTES)
+        self._claim(size, may_use_headroom=may_use_headroom or size <= SMALL_BYTES)
 
     def _claim(self, size: int, *, may_use_headroom: bool) -> None:
         if self._refusal is not None:

@@ -65,6 +65,7 @@ class RaftLog:
         *,
         truncate_from: int = 0,
         hard_state: StoredHardState | None = None,
+        may_use_headroom: bool = False,
         done: Done[None] | None = None,
     ) -> None:
         """Delete the entries from ``truncate_from`` on (0: none), append others and set the hard state, atomically."""
@@ -78,7 +79,7 @@ class RaftLog:
             if truncate_from:
                 truncate(connection, truncate_from)
             if rows:
-                self._journal.claim(sum(len(data) for _, _, data in rows))
+                self._journal.claim(sum(len(data) for _, _, data in rows), may_use_headroom=may_use_headroom)
                 append(connection, rows, _end_of_snapshot)
 
         self._submit(write, done)

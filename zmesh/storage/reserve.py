@@ -142,7 +142,8 @@ class JournalReserve:
             logged = size + allowance
             wanted = _for_deleting(pages) + max(0, pages - length + max(0, logged - free))
             taken = logged + max(0, wanted - self._reserve.held)
-            if logged > free and not may_use_headroom and spare_bytes(self._path.parent) < taken:
+            needs_spare = allowance or not may_use_headroom  # any later write may use the allowance
+            if logged > free and needs_spare and spare_bytes(self._path.parent) < taken:
                 continue
             if self._reserve.hold(wanted):
                 self._allowance = allowance

@@ -241,7 +241,7 @@ class SimulatedMemberDisk:
 
     # -- what the machine wants written --------------------------------------------------------------------------------
 
-    def persist(self, effect: Persist) -> None:
+    def persist(self, effect: Persist, *, may_use_headroom: bool = False) -> None:
         entries = [[term, int(kind), data] for _, term, kind, data in numbered(effect.first, effect.runs)]
         self._submit(effect.token, ["log", effect.hard_state, effect.truncate_from, effect.first, entries])
 

@@ -312,8 +312,14 @@ class Readmit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
     term: Number
 
 
+WRITE_FAILED: Final = 0  # no request that can be refused has this ticket
+
+
 class StrongRefused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
-    """The mesh's policy forbids a request. Only nodes that support policies get this; others get no answer."""
+    """The mesh's policy forbids a request. Only nodes that support policies get this; others get no answer.
+
+    With the ticket ``WRITE_FAILED`` it refuses nothing, and explains the ``NotLeader`` that follows.
+    """
 
     ticket: Number
     reason: str

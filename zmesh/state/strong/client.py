@@ -42,6 +42,7 @@ from zmesh.state.strong.store import (
 )
 from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, Seating, refusal_of
 from zmesh.wire.strong import (
+    WRITE_FAILED,
     CancelWatch,
     CommandResults,
     DescribeGroup,
@@ -436,6 +437,8 @@ NEVER: Final = float("inf")
 DOUBTED_S: Final = 0.3  # how long to ignore other members that name a leader whose connection has broken
 LISTED_S: Final = 5.0  # how long the registry may still list a member whose connection has broken
 BATCH_BYTES: Final = 48 * 1024  # keeps most messages within one small record
+FULL_S: Final = 2.0  # for voters to make room by a snapshot, before a write that does not fit fails
+LARGE_BYTES: Final = 4096  # a smaller command may only be waiting behind one that does not fit
 BATCH_CALLS: Final = 1024
 UNKNOWN: Final = "if this was a write, it may have taken effect or not"
 
@@ -482,6 +485,7 @@ class GroupRequests:
         self._retry_s = RETRY.first_s
         # by node: when its connection broke; removed when the node is heard from again
         self._lost: dict[str, float] = {}
+        self._failures: dict[str, str] = {}  # by member: why it cannot write, until its next ``NotLeader``
         self._is_closed: NetworkError | None = None
         self._probe: GroupRequest | None = None  # set while there is no leader, as a request has found
 
@@ -544,7 +548,8 @@ class GroupRequests:
                 if self._probe is None and now - request.alone_since >= ELECTION_S:
                     self._seek_leader()
                 is_sent = request.sent > 0 or bool(self._leader)
-                request.future.set_exception(self._is_closed or self._absent(is_sent) or _no_answer(is_sent))
+                error = self._is_closed or self._absent(is_sent)
+                request.future.set_exception(error or (_no_room(request) if request.failures else _no_answer(is_sent)))
             elif not self._leader and (missing := self._missed_by_all(members, request.missed)):
                 request.future.set_exception(_majority_lost(missing, request.sent > 0))
             elif not self._leader and request.is_call and (error := self._absent(request.sent > 0)):
@@ -590,6 +595,8 @@ class GroupRequests:
             _resolve(self.late.pop(message.ticket, []), message.results)
         elif isinstance(message, NotLeader):
             self._redirect(node_id, message)
+        elif isinstance(message, StrongRefused) and message.ticket == WRITE_FAILED:
+            self._failures[node_id] = message.reason
         elif isinstance(message, StrongRefused):
             self._refused(message)
         elif isinstance(message, LeasesRenewed | GroupDescription):
@@ -618,8 +625,11 @@ class GroupRequests:
         _, future = self._questions.pop(message.ticket, ("", None))
         if future is not None and not future.done():
             future.set_result(message)
+        failure = self._failures.pop(node_id, "")
         if (attempt := self._attempts.pop(message.ticket, None)) is not None:
             for request in attempt.requests:
+                if failure:
+                    request.note_failure(self._clock(), node_id, failure, message.voters)
                 request.alone_since = NEVER if self._leader else min(request.alone_since, self._clock())
             if self._leader:
                 self._attempt(attempt.requests, attempt.make)
@@ -763,17 +773,37 @@ class GroupRequest:
 
     ``sent`` counts the attempts. ``patience_s`` is the timeout of the next one. ``missed`` has the members that know no
     leader because they lack a majority, each with the voters that are gone. ``alone_since`` is the time when a member
-    first answered that there is no leader.
+    first answered that there is no leader. ``failures`` has the members that cannot write, each with its reason.
     """
 
-    __slots__ = ("alone_since", "data", "deadline", "future", "is_call", "missed", "patience_s", "sent", "turn")
+    __slots__ = (
+        "alone_since",
+        "data",
+        "deadline",
+        "failing_since",
+        "failures",
+        "future",
+        "is_call",
+        "missed",
+        "patience_s",
+        "sent",
+        "turn",
+    )
 
     def __init__(self, data: bytes, deadline: float, future: asyncio.Future[bytes]) -> None:
         self.data, self.deadline, self.future = data, deadline, future
         self.sent, self.turn, self.patience_s = 0, 0, ATTEMPT.first_s
         self.missed: dict[str, Sequence[str]] = {}
-        self.alone_since = NEVER
+        self.failures: dict[str, str] = {}
+        self.alone_since = self.failing_since = NEVER
         self.is_call = False  # else it checks whether the store is there
+
+    def note_failure(self, now: float, node_id: str, reason: str, voters: Sequence[str]) -> None:
+        """Give up a large write that most voters keep failing to store: each attempt costs the store its leader."""
+        self.failures[node_id], self.failing_since = reason, min(self.failing_since, now)
+        is_hopeless = 2 * sum(name in self.failures for name in voters) > len(voters)
+        if is_hopeless and len(self.data) > LARGE_BYTES and now - self.failing_since >= FULL_S:
+            self.deadline = now
 
 
 class _Attempt:
@@ -816,6 +846,13 @@ def _no_answer(is_sent: bool) -> MinorityPartition:
     return MinorityPartition(
         "the strong store did not answer in time: most of its voters cannot be reached from here, or they have no "
         f"leader; {UNKNOWN}"
+    )
+
+
+def _no_room(request: GroupRequest) -> MinorityPartition:
+    names = sorted(request.failures)
+    return MinorityPartition(
+        f"the strong store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}"
     )
 
 

@@ -60,8 +60,8 @@ class MemberDisk(Protocol):
     async def condemn(self, reason: str) -> None:
         """Mark the stored data as not to be used, until ``reset``. Raises ``JournalError``."""
 
-    def persist(self, effect: Persist) -> None:
-        """Write the hard state and entries in one transaction."""
+    def persist(self, effect: Persist, *, may_use_headroom: bool = False) -> None:
+        """Write the hard state and entries in one transaction. The headroom is the room kept for other files."""
 
     def store_piece(self, effect: StorePiece) -> None:
         """Write a piece of the leader's snapshot."""
@@ -189,7 +189,7 @@ class MemberFile:
 
     # -- writes --------------------------------------------------------------------------------------------------------
 
-    def persist(self, effect: Persist) -> None:
+    def persist(self, effect: Persist, *, may_use_headroom: bool = False) -> None:
         state = None
         if effect.hard_state is not None:
             term, vote = effect.hard_state
@@ -200,7 +200,13 @@ class MemberFile:
             first += len(run.payloads)
         self._submit(
             effect.token,
-            lambda done: self._log.write(entries, truncate_from=effect.truncate_from, hard_state=state, done=done),
+            lambda done: self._log.write(
+                entries,
+                truncate_from=effect.truncate_from,
+                hard_state=state,
+                may_use_headroom=may_use_headroom,
+                done=done,
+            ),
         )
 
     def store_piece(self, effect: StorePiece) -> None:

@@ -92,6 +92,7 @@ NEVER: Final = float("inf")
 # added to each timer: uvloop's timers have this resolution, and one that fires too early costs a turn of the loop
 TICK_S: Final = 0.001
 ROOM_S: Final = 1.0  # between two snapshots that are to make room on a full disk
+FAILED_S: Final = 1.0  # how long a failed write is given as the reason for turning requests away
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
 
@@ -132,6 +133,8 @@ class Member:
         self._tasks = tasks
         self._needs_room = False  # a write has failed since the last snapshot began
         self._room_at = 0.0  # when that may cause the next one
+        self._failure, self._failed_at = "", -NEVER  # of the last failed write
+        self._failed_term = -1  # the last term in which one has failed
         self._is_storing = self._is_closed = self._is_failing = False
         self._arm()
 
@@ -139,6 +142,11 @@ class Member:
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows."""
         return self.machine.role is Role.LEADER
+
+    @property
+    def failure(self) -> str:
+        """Why a write has failed a moment ago, or ""."""
+        return self._failure if self._clock() - self._failed_at < FAILED_S else ""
 
     def status(self) -> RaftStatus:
         """The member's state, for operators."""
@@ -162,11 +170,12 @@ class Member:
             return
         if error is not None and not self._is_failing:  # it is tried ten times a second
             logger.warning("the strong store's log cannot be written, and this node does not vote: %s", error)
+            self._failure = str(error)
         self._is_failing = error is not None
         if error is None:
             self.perform(self.machine.persisted(self._clock(), token))
         else:
-            self._needs_room = True
+            self._needs_room, self._failed_at, self._failed_term = True, self._clock(), self.pending.term
             self.perform(self.machine.persist_failed(self._clock(), token))
 
     def _time_out(self) -> None:
@@ -199,7 +208,10 @@ class Member:
         self._send(effect.to, self._encoded[1], is_election=type(effect.message) in ELECTION)
 
     def _persist(self, effect: Persist) -> None:
-        self._file.persist(effect)
+        # A leader whose own write fails steps down. So entries that come again in the same term are on its disk, and
+        # all later commands wait behind them, also those that delete.
+        is_repeated = self._failed_term == self.pending.term and not self.is_leader
+        self._file.persist(effect, may_use_headroom=is_repeated)
 
     def _store_piece(self, effect: StorePiece) -> None:
         if effect.number == 0:

@@ -30,6 +30,7 @@ from zmesh.state.strong.seat import Seat
 from zmesh.state.strong.store import TIMEOUT_S, StrongValue
 from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, Seating, VoterPlanner, VoterSettings
 from zmesh.wire.strong import (
+    WRITE_FAILED,
     CommandResults,
     DescribeGroup,
     GroupAction,
@@ -251,9 +252,18 @@ class StrongService:
         elif self.member is not None:
             if isinstance(message, RenewLeases):
                 message = self._guard.renewable(node_id, message)
-            self._server.receive(node_id, message, partial(self._send, node_id))
+            self._server.receive(node_id, message, partial(self._answer, node_id))
         else:
             self._answer_as_outsider(node_id, message)
+
+    def _answer(self, node_id: str, message: StrongMessage) -> None:
+        failure = self.member.failure if isinstance(message, NotLeader) and self.member is not None else ""
+        if failure and self._knows_refusals(node_id):
+            self._send(node_id, StrongRefused(WRITE_FAILED, failure))
+        self._send(node_id, message)
+
+    def _knows_refusals(self, node_id: str) -> bool:
+        return any(record.node_id == node_id and record.has_policies for record in self._registry.records_up())
 
     def _answer_as_outsider(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, ManageGroup) and message.action is GroupAction.FOUND:
@@ -272,7 +282,7 @@ class StrongService:
         elif isinstance(message, SubmitCommands | SubmitReads | ManageGroup):
             if self._guard.is_allowed(node_id, message) is None:
                 self._send(node_id, NotLeader(message.ticket, "", []))
-            elif any(record.node_id == node_id and record.has_policies for record in self._registry.records_up()):
+            elif self._knows_refusals(node_id):
                 self._send(node_id, StrongRefused(message.ticket, self._guard.explain(node_id, message)))
 
     def _policy_changed(self) -> None:
