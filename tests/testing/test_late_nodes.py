@@ -134,6 +134,27 @@ async def test_a_stream_that_nobody_can_resume_waits_for_its_late_node(mesh):
 
 
 @directed
+async def test_a_resumable_stream_whose_only_node_stays_away_ends_as_lost(mesh):
+    client, agent, _ = await served(mesh, counting, 1)
+    reading = client.call(lambda: read(agent.stream(ECHO, b"60", resume=True)))
+    await asyncio.sleep(0.12)
+    mesh.pause("s1")
+    with pytest.raises(zmesh.PeerLost, match="2 items had arrived"):
+        await reading
+
+
+@directed
+async def test_a_stream_whose_own_process_stood_still_does_not_blame_the_agent(mesh):
+    client, agent, _ = await served(mesh, counting, 1)
+    reading = client.call(lambda: read(agent.stream(ECHO, b"60", idle_timeout_s=1.0)))
+    await asyncio.sleep(0.12)
+    with mesh.paused("client"):
+        await asyncio.sleep(2.0)
+    with pytest.raises(zmesh.RequestTimeout, match="this process stood still for 2"):
+        await reading
+
+
+@directed
 async def test_a_stream_ends_at_its_deadline_although_items_wait(mesh):
     async def many(_message):
         for _ in range(100):

@@ -50,6 +50,7 @@ LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # above this, a ttl 
 FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
 CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
+STALL_S: Final = 0.5  # between two looks at the deadlines
 T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
 DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
@@ -63,6 +64,8 @@ class Requests:
         self.times = DurationCounter()  # from a request to its answer
         self.clock = clock
         self.create_future = loop.create_future
+        self.stall = -inf, 0.0  # when this process last stood still: the end, and the seconds
+        self._looked_at = inf
         self._statistics = statistics
         self._outboxes: dict[Outbox, None] = {}  # those with a finite ``earliest_deadline``
         self._followed: dict[tuple[Outbox, int], FollowedRequest] = {}
@@ -150,6 +153,9 @@ class Requests:
 
     def expire(self, now: float) -> None:
         """End the requests whose deadline has passed. Call this often."""
+        if now - self._looked_at > STALL_S:
+            self.stall = now, now - self._looked_at
+        self._looked_at = now
         for outbox in [outbox for outbox in self._outboxes if outbox.earliest_deadline <= now]:
             self._expire(outbox, now)
 

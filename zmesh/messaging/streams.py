@@ -122,6 +122,12 @@ class RequestOpener:
     def silence(self, to: int, followed: FollowedRequest) -> RequestTimeout:
         """The error of a request that timed out: after too long a silence, or at its deadline."""
         if self.clock() < followed.until:
+            ended_at, stall_s = self._requests.stall
+            if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
+                return RequestTimeout(
+                    f"this process stood still for {stall_s:.1f} s, and so heard nothing from agent {to} within "
+                    f"{followed.idle_s:g} s: it was suspended, or something has blocked its event loop"
+                )
             return RequestTimeout(f"agent {to} was silent for {followed.idle_s:g} s: no answer, and no sign of work")
         if followed.timeout_s is None:
             return RequestTimeout(TOO_LATE)
@@ -357,7 +363,8 @@ class Stream:
                 return await self._open()
             except (PeerLost, UnknownAgent) as error:
                 if clock() >= deadline:
-                    raise self._explained(error) from None
+                    lost = PeerLost(f"its node was lost, and no agent has come to resume it: {error}")
+                    raise self._explained(error if isinstance(error, PeerLost) else lost) from None
             await asyncio.sleep(RETRY_S)
 
     def _explained(self, error: BaseException) -> BaseException:
