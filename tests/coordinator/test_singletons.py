@@ -203,6 +203,26 @@ async def test_a_node_that_stays_cut_off_cancels_its_work_and_offers_it_again_la
 
 
 @directed
+async def test_work_that_has_had_a_timeout_still_takes_no_step_without_its_lease(mesh):
+    await hub_of(mesh)
+    first, held = await mesh.node("first"), []
+
+    async def work(term):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.01):
+                await asyncio.Event().wait()
+        while True:
+            held.append(term.is_held)
+            await asyncio.sleep(STEP_S)
+
+    offer = await first.call(first.coordinator.singleton, "work", work)
+    await mesh.until(lambda: held, 5.0)
+    mesh.cut("first")
+    await mesh.until(lambda: not offer.is_running, 3.0)
+    assert all(held)
+
+
+@directed
 async def test_work_that_outlasts_its_lease_is_reported_once(mesh):
     work = Work(mesh, ending_s=6.0)
     await hub_of(mesh)
@@ -562,6 +582,23 @@ async def test_a_run_that_awaits_a_cancelled_task_has_failed_and_is_not_repeated
     await hub.call(hub.coordinator.every, 0.4, fail)
     await runs.are_at(0.4, 0.8)
     assert "CancelledError" in problems(hub, "work_failed")[0]
+
+
+@pytest.mark.parametrize("goes_on", [True, False])
+@directed
+async def test_a_run_that_cancels_its_own_task_is_not_repeated(mesh, goes_on):
+    hub = await hub_of(mesh)
+    runs = Runs(mesh)
+
+    async def cancel():
+        await runs.run()
+        asyncio.current_task().cancel()
+        if goes_on:
+            await asyncio.sleep(0.01)
+
+    await hub.call(hub.coordinator.every, 0.4, cancel)
+    await runs.are_at(0.4, 0.8, 1.2)
+    assert bool(problems(hub, "work_failed")) == goes_on
 
 
 @pytest.mark.parametrize("caught", [(), ExceptionGroup])

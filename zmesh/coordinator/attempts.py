@@ -12,6 +12,7 @@ import asyncio
 import inspect
 import types
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -19,6 +20,7 @@ import msgspec
 from zmesh.core.strong import Delete, Operation, Put, Txn
 from zmesh.errors import MinorityPartition
 from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.process.tasks import is_cancelled
 from zmesh.state.strong.guard import WORK
 from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
 
@@ -146,10 +148,10 @@ class Attempts:
         except SystemExit:  # the node may leave in order, but the next one would exit too
             self._is_at_fault = True
             raise
-        except Exception:
-            _uncancel(ending)
+        except (Exception, asyncio.CancelledError):
+            await _uncancel(ending)
             raise
-        _uncancel(ending)
+        await _uncancel(ending)
 
     @property
     def is_at_fault(self) -> bool:
@@ -184,11 +186,15 @@ async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
             await asyncio.sleep(REVIEW_S)
 
 
-def _uncancel(ending: asyncio.Event) -> None:
+async def _uncancel(ending: asyncio.Event) -> None:
     """Withdraw cancellations that the work has left on its task, or it would count as interrupted.
 
     Before Python 3.13, a ``TaskGroup`` leaves one when a task in it fails.
     """
+    if is_cancelled() and not ending.is_set():
+        # One that is still to be raised is raised here. And if all tasks were cancelled, ``ending`` is set meanwhile.
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0)
     task = asyncio.current_task()
     while task is not None and task.cancelling() and not ending.is_set():
         task.uncancel()

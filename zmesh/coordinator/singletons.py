@@ -125,6 +125,8 @@ class LeasedWork(Awaitable[T]):
         error: BaseException | None = None
         is_ended = False
         while True:
+            if is_ended and not is_cancelled() and not self._term.is_lost:
+                is_ended = False  # the cancellation was the work's own, as that of ``asyncio.timeout``
             if error is None and not is_ended and not self._term.is_held:
                 error = yield from self._until_held().__await__()
             is_ended = is_ended or isinstance(error, asyncio.CancelledError)
