@@ -2,12 +2,14 @@
 
 import threading
 
+from tests.integration.meshes import in_loop
 from zmesh.control.thread import BLOCKED_S, FREE_S, HandlerWatch
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import SharedPlaneState
 
 
-def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_free_for_long():
+@in_loop
+async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_free_for_long():
     log, state = IncidentLog(lambda _: None), SharedPlaneState()
     begun, release = threading.Event(), threading.Event()
 

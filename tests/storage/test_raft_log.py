@@ -108,6 +108,17 @@ def test_a_snapshot_of_what_the_log_has_not_takes_the_place_of_all(
         assert [log.snapshots.piece_now(received, piece) for piece in range(2)] == [b"one", b"two"]
 
 
+def test_entries_are_written_again_just_after_a_snapshot_has_overtaken_them(tmp_path: Path) -> None:
+    """Their first write has failed on a full disk, and the node has not heard yet that its snapshot is stored."""
+    with opened(tmp_path / "j", schema=RAFT_FILE) as journal:
+        log, told = RaftLog(journal), Told()
+        log.write(entries(1, 3, term=5), hard_state=STATE)
+        own = snapshot(log, 7, 5, b"one")
+        log.write(entries(4, 9, term=5), truncate_from=4, done=told)
+        assert log.load_now() == StoredLog(STATE, own, entries(8, 9, term=5))
+        assert told.errors == []
+
+
 def test_a_second_snapshot_of_the_same_entry_keeps_the_log(tmp_path: Path) -> None:
     """Also where there was none yet, and the first is of the empty store."""
     with opened(tmp_path / "j", schema=RAFT_FILE) as journal:

@@ -269,8 +269,8 @@ class HandlerWatch:
 
     def _report(self) -> None:
         what, line = "handler", _handler_line(self._loop_thread)
-        if not line and self._still_s >= self._least_wait_s:
-            task = asyncio.current_task(self._loop) if self._loop is not None else None
+        if not line and self._loop is not None and self._still_s >= self._least_wait_s:
+            task = asyncio.current_task(self._loop)
             what = "line" if task is None else f"line of the task {task.get_name()!r}"
             line = _calling_line(self._loop_thread)
         if line:

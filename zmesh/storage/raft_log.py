@@ -249,11 +249,16 @@ def _seal_entries(stretch: StoredEntries) -> Row:
 def append(
     connection: sqlite3.Connection, rows: Sequence[Row], snapshot_end: Callable[[sqlite3.Connection], int]
 ) -> None:
-    """Append rows to the log, which must end just before them. An empty log begins after the snapshot."""
+    """Append rows to the log, which must end just before them. An empty log begins after the snapshot.
+
+    Or within it, if the rows reach its end: a write that failed may be repeated just after a snapshot has overtaken it.
+    """
     follows = 0
     for position, head in connection.execute("SELECT position, head FROM entries ORDER BY position DESC LIMIT 1"):
         follows = position + _HEAD.unpack(head)[2]
-    follows = follows or 1 + snapshot_end(connection)
+    if not follows:
+        follows, end = 1 + snapshot_end(connection), rows[-1][0] + _HEAD.unpack(rows[-1][1])[2]
+        follows = rows[0][0] if rows[0][0] <= follows <= end else follows
     check(rows[0][0] == follows, f"entry {follows} of the log stored next, and not {rows[0][0]}")
     _INSERT.run(connection, rows)
 

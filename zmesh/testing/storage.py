@@ -313,6 +313,8 @@ class SimulatedMemberDisk:
             self._entries = {index: entry for index, entry in self._entries.items() if index < truncate_from}
         if entries:
             follows = 1 + max(self._entries, default=self._snapshot[0].index)
+            if not self._entries and first <= follows <= first + len(entries):  # as in a real file
+                follows = first
             check(first == follows, f"entry {follows} of the log stored next, and not {first}")
         for index, (term, kind, data) in enumerate(entries, first):
             self._entries[index] = term, EntryKind(kind), data
