@@ -37,6 +37,7 @@ from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
 from zmesh.process.forks import is_worker, listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
+from zmesh.process.memory import keep_freed_memory
 from zmesh.process.open_files import raise_file_limit
 from zmesh.security import (
     RENEW_AHEAD_MS,
@@ -607,7 +608,6 @@ def _check_clock(invitation: Invitation, enrolled: Enrolment) -> None:
 
 
 MIN_LIBZMQ: Final = (4, 3, 5)
-KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
 
 
 def check_libzmq() -> None:
@@ -618,12 +618,3 @@ def check_libzmq() -> None:
         )
     if not zmq.has("curve"):
         raise ConfigurationError("this libzmq was built without CURVE: install pyzmq from PyPI, whose wheels have it")
-
-
-def keep_freed_memory() -> None:
-    """Make glibc keep the memory of large payloads, instead of returning it to the system each time.
-
-    Freeing one large block raises glibc's thresholds (mallopt(3), "dynamic mmap threshold"). Receiving a message of 64
-    KiB then takes 112 us of CPU time instead of 128. This has no effect with other C libraries.
-    """
-    bytearray(KEPT_BYTES)

@@ -30,10 +30,13 @@ from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, Loads, SharedPlaneState
 from zmesh.messaging import mailbox
 from zmesh.model import now_ms
+from zmesh.process.memory import RETURN_S, return_freed_memory
 from zmesh.security import Identity, Verifier
+from zmesh.security.certificates import check_signature
 from zmesh.security.rulings import Rulings
 from zmesh.statistics import ControlStatistics
 from zmesh.transport.zeromq import BoundSockets
+from zmesh.wire.control import remembered_alive
 
 logger = logging.getLogger("zmesh.control")
 
@@ -408,6 +411,7 @@ class ControlLoop:
         self._standstill = StandstillWatch(incidents, identity.node_id, threading.get_ident())
         self._handler_watch = HandlerWatch(incidents, plane_state, threading.get_ident(), timings.least_wait_s)
         self._review_at = 0.0
+        self._tidy_at = time.monotonic() + RETURN_S
         self._ends_at = float("inf")
         self._says_goodbye = False
 
@@ -507,6 +511,14 @@ class ControlLoop:
                 listener.review()
             self._incidents.review()
             self._handler_watch.review()
+            if self._tidy_at <= time.monotonic():
+                self._tidy()
+
+    def _tidy(self) -> None:
+        """Statements come from several nodes within seconds. The caches would keep those of all changes ever since."""
+        remembered_alive.cache_clear()
+        check_signature.cache_clear()
+        self._tidy_at = time.monotonic() + return_freed_memory()
 
     def _close(self) -> None:
         self.links.close_all(flush=self._says_goodbye)

@@ -13,7 +13,7 @@ from zmesh.core.durable import OutboxRun
 from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.delivery_status import message_failure
 
-SPARE: Final = 4096  # runs without receipts, or agents without messages, that may collect before they are removed
+SPARE: Final = 512  # runs without receipts, or agents without messages, that may collect before they are removed
 HANDLED: Final = "handled"
 SENT, KEPT, ENDED = range(3)  # the stages that a receipt can wait for
 
