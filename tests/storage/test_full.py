@@ -263,3 +263,15 @@ def test_a_journal_whose_reserve_cannot_be_opened_still_stores(tmp_path):
         outbox = OutboxTable(journal)
         wait_for(lambda done: outbox.append([outgoing(1)], done))
         assert numbers_of(journal) == [1]
+
+
+def test_entries_that_a_full_disk_refuses_do_not_spoil_the_snapshot_that_makes_room(disk):
+    with opened(disk / "j", RAFT_FILE) as journal:
+        log, refused, stored, go_on = RaftLog(journal), Told(), Told(), threading.Event()
+        journal.submit(lambda connection: go_on.wait())
+        log.write([StoredEntries(1, 1, 0, [bytes(20_000_000)])], done=refused)
+        log.snapshots.begin(stored)
+        log.snapshots.append(b"little is left", stored)
+        go_on.set()
+        settle(journal)
+        assert (len(refused.errors), stored.errors) == (1, [])

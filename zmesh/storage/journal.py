@@ -82,7 +82,7 @@ class Journal:
         self.journal_id, self.set_aside, self.reason = opened.journal_id, opened.set_aside, opened.reason
         self.connection = opened.connection
         self._reserve = JournalReserve(path, opened.connection)
-        self._refusal: Exception | None = None  # of all further claims of a group that the disk has no room for
+        self._refusal: Exception | None = None  # of a claim in the present group, and so of later ordinary ones
         self._has_claimed = False  # in the present transaction
         self._call = call or _at_once
         self._on_loss = on_loss
@@ -139,7 +139,7 @@ class Journal:
         self._claim(size, may_use_headroom=may_use_headroom or size <= SMALL_BYTES)
 
     def _claim(self, size: int, *, may_use_headroom: bool) -> None:
-        if self._refusal is not None:
+        if self._refusal is not None and not may_use_headroom:
             raise self._refusal.with_traceback(None)
         self._has_claimed = True
         if not self._reserve.covers(size, may_use_headroom=may_use_headroom):

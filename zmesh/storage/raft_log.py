@@ -45,7 +45,7 @@ class RaftLog:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._chain = DependentWrites(journal)
-        self.snapshots = SnapshotTable(journal, self._submit, (1, 2))
+        self.snapshots = SnapshotTable(journal, self._submit_alone, (1, 2))
         self.incoming = SnapshotTable(journal, self._submit, (3, 4))
         self.damage = journal.run(lambda connection: read_marks(connection, 1)).get(_WHOLE, "")
 
@@ -123,17 +123,20 @@ class RaftLog:
         self._admit(write, done)
 
     def _submit(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
-        """Write in order. This fails if the file is marked as damaged by then."""
+        """Write in order: after a failure, the writes behind it fail too."""
+        self._chain.submit(partial(self._unless_damaged, work), done)
 
-        def write(connection: sqlite3.Connection) -> None:
-            if self.is_damaged:
-                raise JournalError(
-                    f"the log {self._journal.path} may not be used ({self.damage}): wait until the leader has "
-                    "added this node again"
-                )
-            self._explained(work, connection)
+    def _submit_alone(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
+        """For this node's own snapshots. They make room, so entries that a full disk refuses must not spoil them."""
+        self._journal.submit(partial(self._unless_damaged, work), done)
 
-        self._chain.submit(write, done)
+    def _unless_damaged(self, work: Callable[[sqlite3.Connection], None], connection: sqlite3.Connection) -> None:
+        if self.is_damaged:
+            raise JournalError(
+                f"the log {self._journal.path} may not be used ({self.damage}): wait until the leader has "
+                "added this node again"
+            )
+        self._explained(work, connection)
 
     def _admit(self, write: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
         """Execute a write that makes the file usable again."""
@@ -437,7 +440,7 @@ class _Draft:
 class SnapshotTable:
     """Writes one snapshot at a time, under one of two ``numbers``: the other one may belong to the present snapshot.
 
-    ``submit`` is that of the log, so that writes after a snapshot fail if the snapshot does.
+    For a leader's snapshot, ``submit`` is that of the log, so that writes after it fail if the snapshot does.
     """
 
     def __init__(self, journal: Journal, submit: Submit, numbers: tuple[int, int]) -> None:
@@ -485,7 +488,7 @@ class SnapshotTable:
 
     def _append(self, draft: _Draft, piece: int, data: bytes, connection: sqlite3.Connection) -> None:
         check(draft.number, "a snapshot that was begun")
-        self._journal.claim(len(data))
+        self._journal.claim(len(data), may_use_headroom=True)  # only a snapshot frees the room of deleted values
         row = draft.number << _PIECE_BITS | piece
         connection.execute("INSERT INTO pieces VALUES (?, ?, ?)", (row, data, _checksum(row, data)))
 
