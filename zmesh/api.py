@@ -15,6 +15,7 @@ from zmesh.errors import (
     ConfigurationError,
     HandlerFailed,
     InternalError,
+    InvalidArguments,
     InvitationError,
     JournalError,
     KeystoreError,
@@ -32,6 +33,7 @@ from zmesh.errors import (
     Refused,
     RequestTimeout,
     UnknownAgent,
+    UnknownFunction,
     UsageError,
 )
 from zmesh.incidents import Incident, IncidentKind
@@ -115,6 +117,7 @@ __all__ = [
     "Incident",
     "IncidentKind",
     "InternalError",
+    "InvalidArguments",
     "InvitationError",
     "JoinRequest",
     "JournalError",
@@ -179,6 +182,7 @@ __all__ = [
     "Transaction",
     "Unfinished",
     "UnknownAgent",
+    "UnknownFunction",
     "UsageError",
     "__version__",
     "back_up_state",

@@ -9,6 +9,8 @@
     │   ├── InvitationError         a join string is malformed, expired, used, or of another mesh
     │   ├── NotJoined               the network is not joined (yet, or any more)
     │   ├── UnknownAgent            no agent of the mesh has that id or capability
+    │   │   └── UnknownFunction     no agent serves that function; has the nearest known names
+    │   ├── InvalidArguments        the arguments do not fit the function, which has not run; has the path of the value
     │   ├── AgentExists             this node has an agent with that id already
     │   ├── MessageTooLarge         the payload exceeds ``max_message_bytes``
     │   └── JournalError            durable messages cannot be stored: the disk is full, fails, or is in use
@@ -41,6 +43,7 @@ __all__ = [
     "ConfigurationError",
     "HandlerFailed",
     "InternalError",
+    "InvalidArguments",
     "InvitationError",
     "JournalError",
     "KeystoreError",
@@ -58,6 +61,7 @@ __all__ = [
     "Refused",
     "RequestTimeout",
     "UnknownAgent",
+    "UnknownFunction",
     "UsageError",
     "check",
 ]
@@ -93,6 +97,17 @@ class NotJoined(UsageError):
 
 class UnknownAgent(UsageError):
     """No agent of the mesh has that id or capability."""
+
+
+class UnknownFunction(UnknownAgent):
+    """No agent of the mesh serves a function with that name. The text has the nearest known names."""
+
+
+class InvalidArguments(UsageError):
+    """The arguments do not fit the function, which has not run.
+
+    The text has the path of the wrong value, what was expected, and what came.
+    """
 
 
 class AgentExists(UsageError):
