@@ -106,8 +106,13 @@ class UnknownFunction(UnknownAgent):
 class InvalidArguments(UsageError):
     """The arguments do not fit the function, which has not run.
 
-    The text has the path of the wrong value, what was expected, and what came.
+    The text has the path of the wrong value, what was expected, and what came. Any handler may raise it to reject a
+    request: the requester gets it, and it counts against no agent.
     """
+
+    def __init__(self, *args: object, is_of_call: bool = False) -> None:
+        super().__init__(*args)
+        self.is_of_call = is_of_call  # a call has raised it: a handler that lets it escape has failed itself
 
 
 class AgentExists(UsageError):
@@ -173,15 +178,18 @@ class HandlerFailed(PeerError):
     ``error_type`` is the name of the exception's class, and ``error_text`` its text.
     """
 
-    def __init__(self, error_type: str, error_text: str, agent_id: int | None = None) -> None:
+    def __init__(
+        self, error_type: str, error_text: str, agent_id: int | None = None, is_expected: bool = False
+    ) -> None:
         where = f"the handler of agent {agent_id}" if agent_id is not None else "the handler"
         super().__init__(f"{where} raised {error_type}: {error_text}" if error_text else f"{where} raised {error_type}")
         self.error_type = error_type  # the name of the exception's class
         self.error_text = error_text  # its text, up to 4,096 characters
         self.agent_id = agent_id  # the id of the handler's agent
+        self.is_expected = is_expected  # the function lists the error in ``raises``, so it counts against no agent
 
-    def __reduce__(self) -> tuple[type[HandlerFailed], tuple[str, str, int | None]]:
-        return type(self), (self.error_type, self.error_text, self.agent_id)
+    def __reduce__(self) -> tuple[type[HandlerFailed], tuple[str, str, int | None, bool]]:
+        return type(self), (self.error_type, self.error_text, self.agent_id, self.is_expected)
 
 
 class MessageFailed(PeerError):
@@ -235,6 +243,19 @@ class HandledElsewhere(Exception):
 
     Only the gateway's handlers raise it, so it is no part of the tree.
     """
+
+
+class ExpectedError(Exception):
+    """A handler answers a request with this error on purpose. It is not logged, and counts against no agent.
+
+    The requester gets a ``HandlerFailed`` with ``is_expected``. Only zmesh's own handlers raise it, so it is no part of
+    the tree.
+    """
+
+    def __init__(self, error_type: str, error_text: str) -> None:
+        super().__init__(f"{error_type}: {error_text}")
+        self.error_type = error_type
+        self.error_text = error_text
 
 
 def check(condition: object, what: str) -> None:

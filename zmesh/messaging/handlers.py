@@ -16,9 +16,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
-from zmesh.errors import MessageTooLarge
+from zmesh.errors import ExpectedError, InvalidArguments, MessageTooLarge
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions, Route, answer_route
-from zmesh.messaging.requests import MAILBOX_FULL, UNKNOWN_AGENT
+from zmesh.messaging.requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, UNKNOWN_AGENT
 from zmesh.model import AgentMessage, MessageType
 from zmesh.wire.data import Kind, encodable, encode_failure
 from zmesh.wire.limits import INLINE_BYTES
@@ -89,6 +89,15 @@ def describe_error(error: BaseException) -> tuple[str, str]:
     error_text = encodable(error_text)  # a name of a file may have half of a surrogate pair
     # These names alone describe this agent. An exception of that name which a handler raised is about another agent.
     return (f"zmesh.{error_type}" if error_type in RESERVED_ERRORS else error_type), error_text
+
+
+def describe_expected(error: BaseException) -> tuple[str, str] | None:
+    """Like ``describe_error``, for an error with which a handler rejects a request; None if the handler has failed."""
+    if isinstance(error, ExpectedError):
+        return EXPECTED + error.error_type, error.error_text
+    if isinstance(error, InvalidArguments) and not error.is_of_call:
+        return INVALID_ARGUMENTS, describe_error(error)[1]
+    return None
 
 
 class EagerStarter:

@@ -35,6 +35,7 @@ from zmesh.messaging.handlers import (
     UnansweredRequests,
     check_no_answer,
     describe_error,
+    describe_expected,
     for_log,
     is_coroutine_function,
     is_resumable,
@@ -407,7 +408,7 @@ class Mailbox:
             await self._answers.stream(outbox, message, items)
         except (Exception, asyncio.CancelledError) as error:
             if not message._is_cancelled:  # else the requester would wait until its timeout
-                self._answers.failure(outbox, message, *describe_error(error))
+                self._answers.failure(outbox, message, *(describe_expected(error) or describe_error(error)))
             raise
 
     async def next_message(self) -> AgentMessage | None:
@@ -867,9 +868,12 @@ class FailureReporter:
         self._tracing = tracing
 
     def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
-        self._statistics.handlers_failed += 1
         if self._tracing.is_on:
             self._tracing.failed(error)
+        if batch.answers_to is not None and not batch.is_durable and (expected := describe_expected(error)):
+            self._answers.failure(batch.answers_to, message, *expected)
+            return
+        self._statistics.handlers_failed += 1
         if isinstance(error, PeerLost) and batch.answers_to is not None and batch.answers_to.closed is not None:
             logger.info("agent %d: the requester of a stream is gone: %s", self._agent_id, error)
             return

@@ -28,6 +28,7 @@ from typing import Final, TypeVar
 from zmesh.core.streams import StreamSink
 from zmesh.errors import (
     HandlerFailed,
+    InvalidArguments,
     MailboxFull,
     NetworkError,
     ProtocolViolation,
@@ -46,6 +47,8 @@ TOO_LATE: Final = "the deadline of the request that is being handled has passed:
 MAILBOX_FULL: Final = "MailboxFull"  # the error type of a FAILURE where the agent is too slow
 UNKNOWN_AGENT: Final = "UnknownAgent"  # and where the node does not have the agent
 REFUSED: Final = "Refused"  # and where the policy of the mesh does not allow the request
+EXPECTED: Final = "expected:"  # begins the error type where the request is at fault, and not the agent
+INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
 LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # above this, a ttl is too long for the wire
 FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
 CANCEL: Final = Kind.CANCEL
@@ -327,4 +330,12 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
         return MailboxFull(error_text)
     if error_type == REFUSED:
         return Refused(error_text)
-    return HandlerFailed(error_type, error_text, reply.from_agent)
+    if error_type == INVALID_ARGUMENTS:
+        return InvalidArguments(error_text, is_of_call=True)
+    is_expected = error_type.startswith(EXPECTED)
+    return HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
+
+
+def is_callers_error(error: BaseException) -> bool:
+    """Whether an agent has answered with this error on purpose. Any other agent would answer the same."""
+    return isinstance(error, InvalidArguments) or (isinstance(error, HandlerFailed) and error.is_expected)

@@ -38,6 +38,7 @@ from zmesh.messaging.late_links import LateLinks
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.requests import is_callers_error
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, Capability, Choice, MessagePriority, MessageType
 from zmesh.registry.registry import Registry
@@ -588,8 +589,8 @@ class CapabilityRequester:
         try:
             answer = await ask(destination.agent_id, timeout_s)
             has_failed = False
-        except (HandlerFailed, PeerLost, RequestTimeout, UnknownAgent):
-            has_failed = True
+        except (HandlerFailed, PeerLost, RequestTimeout, UnknownAgent) as error:
+            has_failed = None if is_callers_error(error) else True
             raise
         finally:
             router.ended(destination, has_failed, was_probe=was_probe)
@@ -744,7 +745,7 @@ class _Attempts:
 
 
 def _outcome(end: AgentMessage | BaseException) -> AttemptOutcome:
-    if isinstance(end, AgentMessage):
+    if isinstance(end, AgentMessage) or is_callers_error(end):
         return AttemptOutcome.ANSWERED
     if isinstance(end, PeerLost | UnknownAgent):
         return AttemptOutcome.LOST
