@@ -44,6 +44,7 @@ from zmesh.errors import (
     check,
 )
 from zmesh.process.open_files import raise_file_limit
+from zmesh.process.threads import in_thread
 
 logger = logging.getLogger("zmesh.patterns")
 
@@ -1031,7 +1032,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._arrived, self.lock = asyncio.Queue(), asyncio.Lock()
         for config in self._configs.values():
             for endpoint in (*endpoints_of(config.bind), *endpoints_of(config.connect)):
-                await asyncio.to_thread(prefers_ipv4, endpoint)
+                await in_thread(prefers_ipv4, endpoint)
         self._open()
         for outcome in left:
             if isinstance(outcome, DeliverItem):
@@ -1050,7 +1051,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._close_sockets()
         closed = UsageError(CLOSED)
         self._fail_all(closed)
-        await asyncio.to_thread(self._end_context)
+        await in_thread(self._end_context)
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs

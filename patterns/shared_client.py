@@ -34,6 +34,7 @@ from zmesh.patterns.machine import (
     check_frames,
     check_times,
 )
+from zmesh.process.threads import new_runner
 
 
 class AsyncSharedClient(AsyncHandle[list[bytes]]):
@@ -91,9 +92,7 @@ class SharedClient:
         self._is_closed = False
         self._end = asyncio.Event()
         opened: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(
-            target=lambda: asyncio.run(self._serve(opened)), name="shared-client", daemon=True
-        )
+        self._thread = threading.Thread(target=self._run, args=(opened,), name="shared-client", daemon=True)
         self._thread.start()
         self._loop = opened.result()
 
@@ -125,6 +124,10 @@ class SharedClient:
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+    def _run(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
+        with new_runner() as runner:
+            runner.run(self._serve(opened))
 
     async def _serve(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
         try:

@@ -58,6 +58,7 @@ from zmesh.patterns.majordomo import (
     encode_service,
 )
 from zmesh.patterns.paranoid_pirate import WorkerMachine
+from zmesh.process.threads import in_thread
 
 WEEK_S: Final = 7 * 24 * 3600.0
 MAX_FILE_BYTES: Final = 1024 * 1024 * 1024
@@ -227,7 +228,7 @@ class AsyncTitanicServer(_TitanicServer, AsyncHandle[DiskJob]):
     """``TitanicServer`` for asyncio. It works for as long as its ``async with`` block lasts."""
 
     async def __aenter__(self) -> Self:
-        self._store = await asyncio.to_thread(self._open_store)
+        self._store = await in_thread(self._open_store)
         try:
             self._machine.restore(self._store.unanswered())
             await super().__aenter__()
@@ -243,13 +244,13 @@ class AsyncTitanicServer(_TitanicServer, AsyncHandle[DiskJob]):
             await self._working
         self._driver.act(self._machine.leave)
         await super().__aexit__(*error)
-        await asyncio.to_thread(self._store.close)
+        await in_thread(self._store.close)
 
     async def _work(self) -> None:
         while True:
             job = await self._driver.next()
             with self._driver.handling(job):
-                status, frames = await asyncio.to_thread(self._store.do, job)
+                status, frames = await in_thread(self._store.do, job)
             self._driver.act(self._machine.finish_job, job, status, frames)
 
 

@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 
 import aiohttp
 import msgspec
+from aiohttp.abc import ResolveResult
 
 from zmesh.config import EtcdAddress
 from zmesh.core.backoff import Backoff
@@ -31,6 +32,7 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.process.loop import LoopThread, outcome
+from zmesh.process.threads import look_up
 
 # -- requests to the members of the cluster ----------------------------------------------------------------------------
 
@@ -467,9 +469,24 @@ def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
     return MemberUnavailable(said) if (failure.grpc_code or failure.code) in PASSING else PeerError(said)
 
 
+class _NameResolver(aiohttp.ThreadedResolver):
+    """Also works when Python has closed the thread pools: a node that leaves at exit still removes its entries."""
+
+    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
+        try:
+            return await super().resolve(host, port, socket.AddressFamily(family))
+        except RuntimeError:
+            found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
+        return [
+            ResolveResult(hostname=host, host=place[0], port=port, family=kind, proto=proto, flags=0)
+            for kind, _, proto, _, place in found
+        ]
+
+
 def open_session(url: str) -> aiohttp.ClientSession:
     """Create an HTTP session for this server. Its only limits are those of the caller."""
-    connector = aiohttp.TCPConnector(limit=0, ssl=tls_context() if url.startswith("https:") else True)
+    tls = tls_context() if url.startswith("https:") else True
+    connector = aiohttp.TCPConnector(limit=0, ssl=tls, resolver=_NameResolver())
     return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
 
 

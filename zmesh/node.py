@@ -35,6 +35,7 @@ from zmesh.monitoring.progress import ProgressWatch
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
 from zmesh.process.loop import LoopThread
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security import Identity, PolicyStatus, Verifier
 from zmesh.security.access import AccessControl, certified_roles
@@ -308,7 +309,7 @@ class Node:
         def act() -> Outcome:
             return decide(self.credentials.administration(), certificates, self.plane.runtime.wall_ms())
 
-        outcome = await asyncio.to_thread(act)
+        outcome = await in_thread(act)
         self.control.refresh_rulings()
         return outcome
 
@@ -320,7 +321,7 @@ class Node:
             now_ms = self.plane.runtime.wall_ms()
             return self.credentials.administration().put_policy(text, present, now_ms, is_observed=is_observed)
 
-        order = await asyncio.to_thread(act)
+        order = await in_thread(act)
         self.control.refresh_rulings()
         return await self.policy.wait_until_everywhere(order.number, timeout_s)
 

@@ -25,6 +25,7 @@ from zmesh.control.admission import AllowList
 from zmesh.core.membership.messages import Contact, ProbeOutcome
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import ControlAddress
+from zmesh.process.threads import apart
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
     EVENTS,
@@ -377,7 +378,7 @@ class Resolver:
         if not self._slots.acquire(blocking=False):
             answer((), "too many names are being looked up")
             return
-        threading.Thread(target=self._look_up, args=(host, answer), name=f"zmesh-resolve-{host}", daemon=True).start()
+        apart(lambda: self._look_up(host, answer))
 
     def _look_up(self, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
         try:

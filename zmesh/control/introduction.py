@@ -16,7 +16,6 @@ import random
 import socket
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
@@ -51,6 +50,7 @@ from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, Pro
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import ControlAddress
 from zmesh.model import now_ms
+from zmesh.process.threads import apart
 from zmesh.security import (
     Authority,
     CertificateRefused,
@@ -852,8 +852,8 @@ class _EnrolmentAttempt:
     def _failure(self, timeout_s: float) -> str:
         """Describe the failure at each address, and what to do."""
         addresses = self._invitation.addresses
-        with ThreadPoolExecutor(len(addresses)) as probes:
-            reasons = list(probes.map(lambda address: self._why.get(address) or _probe(address), addresses))
+        probes = {address: apart(partial(_probe, address)) for address in addresses if not self._why.get(address)}
+        reasons = [self._why.get(address) or probes[address].result() for address in addresses]
         tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
         return (
             f"this machine was not let in within {timeout_s:g} s ({tried}): start `zmesh-node` on the machine that "

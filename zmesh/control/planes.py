@@ -39,6 +39,7 @@ from zmesh.process.forks import is_worker, listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
 from zmesh.process.memory import keep_freed_memory
 from zmesh.process.open_files import raise_file_limit
+from zmesh.process.threads import in_thread
 from zmesh.security import (
     RENEW_AHEAD_MS,
     Authority,
@@ -86,7 +87,7 @@ class ZmqPlanes:
     async def take_credentials(self, config: NetworkConfig) -> KeystoreCredentials:
         """Runs on a thread, because it waits for disks and other machines."""
         abandoned = threading.Event()
-        taking = asyncio.ensure_future(asyncio.to_thread(take_identity, config, abandoned.is_set))
+        taking = asyncio.ensure_future(in_thread(take_identity, config, abandoned.is_set))
         try:
             return await outcome(taking)
         except asyncio.CancelledError:
@@ -256,11 +257,11 @@ class OpenZmqPlanes:
     async def stop_control(self) -> None:
         if self._turn_timer is not None:
             self._turn_timer.cancel()
-        await asyncio.to_thread(self.control.stop, goodbye=True)
+        await in_thread(self.control.stop, goodbye=True)
 
     async def close(self) -> None:
         """Waits until ZeroMQ has sent its remaining frames."""
-        await asyncio.to_thread(self._context.term)
+        await in_thread(self._context.term)
         listening_ports.difference_update(range(self._bound.base_port, self._bound.base_port + PORTS_PER_NODE))
         if not listening_ports:
             peer_endpoints.clear()
@@ -339,7 +340,7 @@ class CertificateRenewal:
         """Whether this machine's share in the authority may have changed, or the founding key has become reachable."""
         is_founder_there = any(holder.is_founding for holder in self._holders())
         is_new, self._has_asked_founder = is_founder_there and not self._has_asked_founder, is_founder_there
-        return is_new or await asyncio.to_thread(self._is_ruled_anew)
+        return is_new or await in_thread(self._is_ruled_anew)
 
     def _is_ruled_anew(self) -> bool:
         was_restored = self._keystore.has_authority() and self._part is not AuthorityPart.FOUNDING
@@ -354,10 +355,10 @@ class CertificateRenewal:
     async def review(self) -> None:
         """Renew the certificate if that is due and possible, and warn if it expires soon."""
         now, identity = self._clock(), self._claim.identity
-        self._ruled = await asyncio.to_thread(self._digest)
+        self._ruled = await in_thread(self._digest)
         await self._ask_holders(now)
         try:
-            better = await asyncio.to_thread(self._keystore.renew, identity, client=self._client, now_ms=now)
+            better = await in_thread(self._keystore.renew, identity, client=self._client, now_ms=now)
         except KeystoreError as error:
             better = identity
             self._report_failure(str(error), has_expired=now > identity.period_ms[1])
@@ -384,7 +385,7 @@ class CertificateRenewal:
             return
         abandoned = threading.Event()
         try:
-            await asyncio.to_thread(self._renew_by, holders, now, abandoned.is_set)
+            await in_thread(self._renew_by, holders, now, abandoned.is_set)
         except KeystoreError as error:
             self._report_failure(str(error), has_expired=False)
         finally:
@@ -467,7 +468,7 @@ class KeystoreCredentials(Struct, frozen=True):
 
     async def _remember_voters(self, voters: Sequence[str]) -> None:
         if self.claim.state is not None:  # a client leaves nothing on the disk
-            await asyncio.to_thread(self.keystore.remember_voters, voters)
+            await in_thread(self.keystore.remember_voters, voters)
 
     def strong_founder(self) -> tuple[bytes, str]:
         return self.authority().strong_founder(self.identity.node_id, now_ms())
@@ -501,7 +502,7 @@ class KeystoreCredentials(Struct, frozen=True):
         return self.claim.remembered() or self.keystore.remembered()
 
     async def remember(self, addresses: Sequence[str]) -> None:
-        await asyncio.to_thread(self.claim.remember, addresses)
+        await in_thread(self.claim.remember, addresses)
 
     def announce(self, addresses: Sequence[str]) -> None:
         self.claim.announce(addresses)
@@ -523,7 +524,7 @@ class KeystoreCredentials(Struct, frozen=True):
         await renewal.run()
 
     async def is_disk_full(self) -> bool:
-        return await asyncio.to_thread(self.keystore.is_disk_full)
+        return await in_thread(self.keystore.is_disk_full)
 
     def release(self) -> None:
         self.claim.release()

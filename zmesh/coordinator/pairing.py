@@ -22,6 +22,7 @@ from zmesh.errors import InvitationError, NetworkError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import endpoint_of
 from zmesh.process.loop import outcome
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import EventStream
 from zmesh.security.pairing import (
     CODE_DIGITS,
@@ -206,7 +207,7 @@ class PairingListener:
             request._outcome.cancel()  # only after a bug, so that ``admit`` does not wait for ever
 
     async def _admit(self, connection: _Connection, offer: _Offer, code: str) -> None:
-        host = await asyncio.to_thread(PairingHost, code, offer.message, offer.name, self._greeting.mesh_id)
+        host = await in_thread(PairingHost, code, offer.message, offer.name, self._greeting.mesh_id)
         await connection.send(_Reply(host.reply))
         try:
             proof = await connection.receive(_Proof, ANSWER_S)
@@ -226,12 +227,12 @@ async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable
         try:
             mesh_id = (await connection.receive(Greeting, ANSWER_S)).mesh_id
             code = new_code()
-            guest = await asyncio.to_thread(PairingGuest, code, name, mesh_id)
+            guest = await in_thread(PairingGuest, code, name, mesh_id)
             await connection.send(_Offer(name, guest.offer))
             show(show_code(code))
             reply = await connection.receive(_Reply, TYPING_S)
             try:
-                proof = await asyncio.to_thread(guest.answer, reply.message)
+                proof = await in_thread(guest.answer, reply.message)
             except InvitationError:
                 continue
             await connection.send(_Proof(proof))

@@ -30,6 +30,7 @@ from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import MAX_HOSTS
 from zmesh.errors import ConfigurationError
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import look_up
 
 IPV4_WILDCARDS = frozenset({"0.0.0.0"})
 WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
@@ -360,10 +361,9 @@ class BootstrapDiscovery:
 
     async def _resolve(self, address: str, host: str) -> tuple[str, ...]:
         """The addresses of ``host``. If there are none, this reports the reason and returns ()."""
-        loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(RESOLVE_TIMEOUT_S):
-                answers = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+                answers = await look_up(host, None, type=socket.SOCK_STREAM)
         except TimeoutError:
             self._report(address, f"cannot resolve {host!r}: no answer within {RESOLVE_TIMEOUT_S:.0f} s")
         except (OSError, UnicodeError) as error:

@@ -23,6 +23,7 @@ from zmesh.core.backoff import Backoff
 from zmesh.discovery.addresses import DiscoveredNode
 from zmesh.errors import PeerError
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import look_up
 
 logger = logging.getLogger("zmesh.discovery")
 
@@ -150,7 +151,7 @@ class DnsDiscovery:
         resolver = dns.asyncresolver.Resolver(configure=False)
         host, resolver.port = self._address.server
         try:
-            found = await asyncio.get_running_loop().getaddrinfo(host, resolver.port, type=socket.SOCK_DGRAM)
+            found = await look_up(host, resolver.port, type=socket.SOCK_DGRAM)
         except OSError as error:
             raise PeerError(f"the DNS server {host} has no address ({error.strerror})") from None
         resolver.nameservers = [str(found[0][4][0])]

@@ -16,6 +16,7 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.model import NodeStatus
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal, machine_of
 from zmesh.security.audit import AuditEntry, AuditFiles, AuditFindings, AuditQuery, decode_entry, encode_json
@@ -129,7 +130,7 @@ class AuditSearch:
             return [], "it keeps no audit log"
         async with self._searching:
             try:
-                return await asyncio.to_thread(_newest, files, query)
+                return await in_thread(_newest, files, query)
             except KeystoreError as error:
                 return [], str(error)
 

@@ -25,6 +25,7 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
 from zmesh.monitoring.witness import Witness
 from zmesh.planes import NodeCredentials
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.administration import key_label
 from zmesh.security.audit import AuditEntry, AuditEvent, AuditLog, LogEnd
@@ -118,7 +119,7 @@ class Auditor:
         if self._log is not None:
             self.summarize()
             self.note(AuditEvent.NODE_STOPPED, self._runtime.node_id)
-            await asyncio.to_thread(self._log.close)
+            await in_thread(self._log.close)
 
     def note(self, event: AuditEvent, who: str = "", target: str = "", **more: Any) -> None:
         """Write an entry. ``more`` are further fields of ``AuditEntry``."""
@@ -247,7 +248,7 @@ class Auditor:
         if self._rulings is None:
             return
         try:
-            await asyncio.to_thread(self._rulings.refresh)
+            await in_thread(self._rulings.refresh)
         except KeystoreError as error:
             logger.debug("rulings cannot be read: %s", error)  # the control plane reports it
             return
@@ -302,7 +303,7 @@ class Auditor:
         found = [await self.witness.remembered(name) for name in sorted(names)]
         remembered = [checkpoint for checkpoints, _ in found for checkpoint in checkpoints]
         asked = sorted({name for _, answered in found for name in answered})
-        verdict = await asyncio.to_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
+        verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
         return replace(verdict, asked=tuple(asked))
 
     async def _have_countersigned(self) -> None:

@@ -18,6 +18,7 @@ from zmesh.messaging.dispatcher import Questions
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.planes import NodeCredentials
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.audit import AuditEvent, AuditFiles, LogEnd
 from zmesh.security.audit_check import Checkpoint, countersign, read_checkpoint
@@ -174,7 +175,7 @@ class Witness:
     async def _load(self, files: AuditFiles) -> SignedLogs:
         if self._signed is None:
             identity = self._credentials.identity
-            self._signed = await asyncio.to_thread(_read_signed, files, identity.mesh_id, identity.authority_public)
+            self._signed = await in_thread(_read_signed, files, identity.mesh_id, identity.authority_public)
         return self._signed
 
 

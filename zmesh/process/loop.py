@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Final, TypeVar
 
 from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.process.forks import handled_signals
+from zmesh.process.threads import new_runner
 
 __all__ = ["LoopThread", "called_back", "event_loop_name", "finished", "run"]
 
@@ -43,7 +44,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
     termination = _Termination()
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         handled_signals.add(signal.SIGINT)  # asyncio will handle it
-    with asyncio.Runner(loop_factory=_new_event_loop()) as runner:
+    with new_runner(_new_event_loop()) as runner:
         try:
             return runner.run(termination.watch(main))
         except asyncio.CancelledError:

@@ -49,6 +49,7 @@ from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import NodeStatus
 from zmesh.process.loop import LoopThread, outcome
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import AccessControl
 from zmesh.security.policy.rules import Act
@@ -223,7 +224,7 @@ class WeakStore:
     async def _open_disk(self, storage: ShardsStorage) -> ShardsDisk:
         try:
             call = self._loop.call_soon_threadsafe
-            return await asyncio.to_thread(lambda: storage.open(self._own, call, self._found_damaged))
+            return await in_thread(lambda: storage.open(self._own, call, self._found_damaged))
         except JournalError as error:
             reason = f"shared state is kept in memory alone: {error}"
             self._incidents.begin(IncidentKind.STATE_NOT_STORED, source=str(storage), reason=reason)
@@ -791,7 +792,7 @@ class WeakStore:
             with suppress(NetworkError):  # of the disk, which has been reported already
                 await self.committed()
             self._machine = None
-            await asyncio.to_thread(self._disk.close)
+            await in_thread(self._disk.close)
 
 
 async def _is_synchronised(use: ShardUse, timeout_s: float) -> bool:

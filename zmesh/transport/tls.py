@@ -31,6 +31,7 @@ from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
 from zmesh.process.forks import direct_descriptors
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import in_thread, look_up
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections
@@ -482,7 +483,7 @@ class TlsListener:
 
     async def _make_context(self) -> None:
         try:
-            self._context = await asyncio.to_thread(ListenerContext)  # on a thread, as the import would block the loop
+            self._context = await in_thread(ListenerContext)  # on a thread, as the import would block the loop
         except (ImportError, OSError) as error:
             reason = (
                 f"other machines send to this node over ZeroMQ only, because it has no certificate for TLS: {error}"
@@ -605,7 +606,7 @@ class TlsConnection:
         """
         try:
             async with asyncio.timeout(HANDSHAKE_S):
-                await self._loop.sock_connect(self._socket, await _place_of(self._loop, self._socket.family, *address))
+                await self._loop.sock_connect(self._socket, await _place_of(self._socket.family, *address))
                 self._stream = stream = TlsStream(
                     self._loop, self._socket, dialler_context(), memoryview(bytearray(LISTENED_BYTES))
                 )
@@ -680,10 +681,10 @@ class TlsConnection:
         return self.send((b"", marker.to_bytes(MARKER_BYTES)))
 
 
-async def _place_of(loop: asyncio.AbstractEventLoop, family: int, host: str, port: int) -> Any:
+async def _place_of(family: int, host: str, port: int) -> Any:
     """Resolve the address for ``connect``. Raises ``OSError``."""
     try:
         found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found = await loop.getaddrinfo(host, port, family=family, type=socket.SOCK_STREAM)  # the host is a name
+        found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)  # the host is a name
     return found[0][4]

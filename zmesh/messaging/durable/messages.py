@@ -29,6 +29,7 @@ from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.message_reports import is_durable_id, report_with
 from zmesh.messaging.outbox import Outbox
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageState, MessageType, message_sources
+from zmesh.process.threads import in_thread
 from zmesh.security.audit import AuditEvent, note_on_files
 from zmesh.storage.files import JournalLoss, holds_messages
 from zmesh.storage.journal import Done, Journal, wait_for
@@ -149,7 +150,7 @@ class DurableMessages:
                 raise JournalError(
                     "this node has no disk to keep durable messages on, as a client has none: send without durable=True"
                 )
-            self._journal, outbox, inbox = await asyncio.to_thread(self._read, self._storage)
+            self._journal, outbox, inbox = await in_thread(self._read, self._storage)
             self.outbox, self.inbox = outbox, inbox
         self._reviews = (
             JobTakeover(self._runtime, self._mesh(), inbox, outbox),
@@ -224,7 +225,7 @@ class DurableMessages:
             self.inbox.flush()
         self.outbox = self.inbox = None
         if self._journal is not None:
-            await asyncio.to_thread(self._journal.close)
+            await in_thread(self._journal.close)
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -284,7 +285,7 @@ class DurableMessages:
     async def stored_members(self) -> dict[tuple[str, str], dict[int, Membership]]:
         """Open the journal, and read the members of the groups that this node publishes to. Raises ``JournalError``."""
         await self._open()
-        return {} if self._journal is None else await asyncio.to_thread(MemberTable(self._journal).load_now)
+        return {} if self._journal is None else await in_thread(MemberTable(self._journal).load_now)
 
     def store_members(self, key: tuple[str, str], members: Iterable[Membership]) -> None:
         """Replace the stored members of a group, or of one of its queues."""
@@ -716,7 +717,7 @@ async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], 
     def holding_messages() -> list[tuple[str, Path]]:
         return [(name, path) for name, path in sorted(journals().items()) if holds_messages(path)]
 
-    for name, path in await asyncio.to_thread(holding_messages):
+    for name, path in await in_thread(holding_messages):
         reason = (
             f"durable messages wait to be sent in {path}, and the node {name!r} does not run: start it, by its name "
             f"(node_id={name!r}, --name {name}), and give nodes that send durable messages names of their own. If they "

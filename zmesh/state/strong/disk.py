@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -25,6 +24,7 @@ from zmesh.core.raft import (
 from zmesh.core.strong import KeyValueStore, StoreSnapshot, load_snapshot
 from zmesh.errors import JournalError, check
 from zmesh.process.loop import called_back
+from zmesh.process.threads import in_thread
 from zmesh.security.keys import is_there, read_private, write_private
 from zmesh.storage.files import JournalLoss
 from zmesh.storage.journal import Journal
@@ -171,7 +171,7 @@ class MemberFile:
 
     async def _begin(self, group_id: bytes, node_id: str) -> None:
         check(not self.group_id, "a file that belongs to no group yet")
-        await asyncio.to_thread(write_private, self._note, group_id)
+        await in_thread(write_private, self._note, group_id)
         state = StoredHardState(0, "", 0, group_id, node_id)
         await called_back(lambda done: self._log.write(hard_state=state, done=done))
         self.group_id, self.node_id, self._hard_state = group_id, node_id, state
@@ -179,13 +179,13 @@ class MemberFile:
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """See ``MemberDisk``. The file is damaged, so its old contents are not used."""
         state = StoredHardState(term, leader, 0, group_id, node_id)
-        await asyncio.to_thread(write_private, self._note, group_id)
+        await in_thread(write_private, self._note, group_id)
         await called_back(lambda done: self._log.reset(state, done))
         self.group_id, self.node_id = group_id, node_id
         self._hard_state, self._snapshot, self._entries, self.store = state, None, [], KeyValueStore()
 
     async def condemn(self, reason: str) -> None:
-        await asyncio.to_thread(self._log.condemn, reason)
+        await in_thread(self._log.condemn, reason)
 
     # -- writes --------------------------------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from zmesh.core.raft.histories import Histories, History, HistoryTable
 from zmesh.errors import JournalError, KeystoreError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import in_thread
 from zmesh.state.channel import Channel, Service
 from zmesh.state.strong.disk import MemberDisk, MemberStorage
 from zmesh.state.strong.member import Member, StrongServer
@@ -162,7 +163,7 @@ class Seat:
     async def _open(self) -> MemberDisk:
         if self._file is None:
             call = self._loop.call_soon_threadsafe
-            self._file = await asyncio.to_thread(self._storage.open, self._own, call, self._written, self._found_loss)
+            self._file = await in_thread(self._storage.open, self._own, call, self._written, self._found_loss)
         if self._file.damage and not self._damage:
             self._damage = self._file.damage
             self._report()
@@ -179,9 +180,9 @@ class Seat:
         file = await self._open()
         if self._settings.founder is not None and (file.group_id or self._damage):
             with suppress(KeystoreError):  # the next start tries again
-                await asyncio.to_thread(self._note_founded, self._settings.founder)
+                await in_thread(self._note_founded, self._settings.founder)
         if file.group_id and not self._damage:
-            stored = await asyncio.to_thread(self._read_histories, file.group_id)
+            stored = await in_thread(self._read_histories, file.group_id)
             self._take_seat(file, stored.table, stored.floor)
             if self._histories.is_log_older:
                 self._condemn("its file is older than it was when this node last ran")
@@ -230,7 +231,7 @@ class Seat:
             await self._resume()
         if self.member is not None or self._damage:
             return self.member is not None
-        if self._members_up() or await asyncio.to_thread(self._storage.founded) == group_id:
+        if self._members_up() or await in_thread(self._storage.founded) == group_id:
             self._wanted_until = self._clock() + WANTED_S
             return False
         file = await self._open()
@@ -442,7 +443,7 @@ class Seat:
             self._told.clear()
 
     async def _write_histories(self, stored: StoredHistories) -> None:
-        await asyncio.to_thread(self._storage.write_histories, msgspec.msgpack.encode(stored))
+        await in_thread(self._storage.write_histories, msgspec.msgpack.encode(stored))
 
     # -- the end -------------------------------------------------------------------------------------------------------
 
@@ -466,7 +467,7 @@ class Seat:
         await self.leave()
         await _ended(self._opening, self._saving)
         if self._file is not None:
-            await asyncio.to_thread(self._file.close)
+            await in_thread(self._file.close)
 
 
 REMEDY: Final = (

@@ -18,6 +18,7 @@ from zmesh.core.strong import Put, Range, ReadResult, Txn
 from zmesh.errors import NetworkError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security.access import AccessControl
 from zmesh.state.channel import Channel, Service
@@ -364,7 +365,7 @@ class StrongService:
 
     async def _found_group(self, founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
         """Create the group if this node is its founder. If the founder is gone, answer with its name."""
-        group_id, name = await asyncio.to_thread(founder)
+        group_id, name = await in_thread(founder)
         if name == self._own:
             if not await self._seat.found(group_id) and (known := self._attendance.known):
                 self._send(asked_by, NotLeader(FOUNDING, "", list(known)))

@@ -1,0 +1,73 @@
+"""Blocking work beside the event loop, also while the program ends.
+
+Once the main thread has ended, Python closes all thread pools, and versions 3.12.0 to 3.12.2 refuse new threads too.
+Other threads and ``atexit`` functions still run then, and a node must be able to serve them and to leave.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import socket
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """``asyncio.to_thread``, with a thread of its own if the pool is closed. Without any thread, it blocks the loop."""
+    context, turn = contextvars.copy_context(), threading.Lock()
+
+    def once() -> Any:  # a pool that fails to start a thread has queued the work already
+        return context.run(work, *args, **kwargs) if turn.acquire(blocking=False) else None
+
+    result: asyncio.Future[T]
+    try:
+        result = asyncio.get_running_loop().run_in_executor(None, once)
+    except RuntimeError:
+        if not turn.acquire(blocking=False):
+            raise
+        result = asyncio.wrap_future(apart(lambda: context.run(work, *args, **kwargs)))
+    return await result
+
+
+def apart(work: Callable[[], T]) -> Future[T]:
+    """Start work on a daemon thread. If there can be no new thread, it is done when this returns."""
+    result: Future[T] = Future()
+
+    def run() -> None:
+        if result.set_running_or_notify_cancel():
+            try:
+                result.set_result(work())
+            except BaseException as error:  # noqa: BLE001 - it is for whoever waits for the result
+                result.set_exception(error)
+
+    try:
+        threading.Thread(target=run, name="zmesh-work", daemon=True).start()
+    except RuntimeError:
+        run()
+    return result
+
+
+async def look_up(host: str, port: int | None, **options: int) -> Sequence[tuple[Any, ...]]:
+    """The loop's ``getaddrinfo``, which in asyncio needs the pool. Raises ``OSError``, ``UnicodeError``."""
+    try:
+        return await asyncio.get_running_loop().getaddrinfo(host, port, **options)
+    except RuntimeError:
+        return await in_thread(socket.getaddrinfo, host, port, **options)
+
+
+@contextlib.contextmanager
+def new_runner(make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None) -> Iterator[asyncio.Runner]:
+    """An ``asyncio.Runner``. Its last step starts a thread that waits for the pool, and is left out if that fails."""
+    runner = asyncio.Runner(loop_factory=make_loop)
+    try:
+        yield runner
+    finally:
+        with contextlib.suppress(RuntimeError):
+            runner.close()
