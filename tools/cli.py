@@ -1,6 +1,6 @@
 """``zmesh``, the shell command to create a mesh, invite machines, inspect the mesh, and send to its agents.
 
-The commands are in ``zmesh.tools.commands``. docs/commands.md describes their arguments, output and exit codes.
+The commands are in the files of their subjects. docs/commands.md describes their arguments, output and exit codes.
 """
 
 from __future__ import annotations
@@ -8,17 +8,27 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import shutil
 import sys
+import textwrap
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import zmesh
 import zmesh.tools.assistant
+import zmesh.tools.authority
 import zmesh.tools.completion
+import zmesh.tools.dead_letters
 import zmesh.tools.doctor
+import zmesh.tools.machines
+import zmesh.tools.members
+import zmesh.tools.messages
 import zmesh.tools.monitoring
 import zmesh.tools.policy
+import zmesh.tools.raft
+import zmesh.tools.state
+import zmesh.tools.stored
 import zmesh.tools.token  # these modules are imported for their commands
 from zmesh.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
 from zmesh.errors import Refused, RequestTimeout, UnknownAgent
@@ -33,6 +43,7 @@ from zmesh.tools.options import (
     Parser,
     Reports,
     add_flags,
+    by_topic,
     choose,
     listed_commands,
     local_addresses,
@@ -42,6 +53,8 @@ from zmesh.tools.terminal import StopRequest, cancelled, stop_on_signals
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, Incident
 
+_PURPOSE = "Create a mesh of agents, inspect it, and talk to its agents.\n'zmesh COMMAND --help' describes a command."
+_HELP_COLUMN = 16
 _EPILOG = """\
 Each setting can be given by its flag, by an environment variable, or by a key in the TOML file of --config. Both names
 stand in brackets. A flag overrides the variable, and the variable overrides the file.
@@ -100,11 +113,12 @@ Subparsers: TypeAlias = "argparse._SubParsersAction[Parser]"
 
 def shell_parser() -> Parser:
     """Create the parser for the command line of ``zmesh``."""
-    parser = Parser(
-        prog="zmesh", description="Create a mesh of agents, inspect it, and talk to its agents.", epilog=_EPILOG
-    )
+    parser = Parser(prog="zmesh", usage="zmesh [OPTION...] COMMAND ...", description=_overview(), epilog=_EPILOG)
     add_flags(parser, CLIENT_SETTINGS)  # these flags may also stand before the command
-    groups: dict[str, Subparsers] = {"": parser.add_subparsers(dest="command", required=True, metavar="COMMAND")}
+    first = parser.add_subparsers(
+        prog="zmesh", dest="command", required=True, metavar="COMMAND", help=argparse.SUPPRESS
+    )
+    groups: dict[str, Subparsers] = {"": first}
     for command in listed_commands().values():
         if not command.in_shell:
             continue
@@ -118,6 +132,20 @@ def shell_parser() -> Parser:
         command.add_arguments(added)
         added.set_defaults(chosen=command)
     return parser
+
+
+def _overview() -> str:
+    """The commands by topic. argparse can only print them as one list."""
+    texts = {name: each.help for name, each in listed_commands().items() if each.in_shell} | GROUPS
+    width = max(shutil.get_terminal_size().columns - 2, 2 * _HELP_COLUMN)
+    entries = {
+        name: textwrap.fill(
+            text, width, initial_indent=f"  {name}".ljust(_HELP_COLUMN), subsequent_indent=" " * _HELP_COLUMN
+        )
+        for name, text in texts.items()
+    }
+    topics = ["\n".join([f"{topic}:", *found]) for topic, found in by_topic(entries).items()]
+    return "\n\n".join([_PURPOSE, *topics])
 
 
 async def _on_mesh(

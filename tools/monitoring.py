@@ -20,9 +20,10 @@ from zmesh.errors import NetworkError, UsageError
 from zmesh.incidents import IncidentLog
 from zmesh.model import Capability, NodeStatus, now_ms
 from zmesh.process.tasks import Tasks
-from zmesh.tools.commands import CommandContext, parse_destination
+from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
 from zmesh.tools.door_socket import silent_node
+from zmesh.tools.messages import parse_destination
 from zmesh.tools.options import SWITCH, Argument, Reports, network_command, seconds, whole_number
 from zmesh.tools.output import RegistryReports, clock_time, incident_report, payload_text, table
 from zmesh.version import __version__

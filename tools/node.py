@@ -42,6 +42,7 @@ from zmesh.tools.options import (
     Parser,
     Reports,
     add_flags,
+    by_topic,
     check_utf_8,
     choose,
     listed_commands,
@@ -516,12 +517,13 @@ def _usages() -> dict[str, str]:
 
 
 def help_lines() -> list[str]:
-    """One line for each command of the prompt."""
+    """One line for each command of the prompt, below a line for its topic."""
     texts = {name: each.help for name, each in _PROMPT_COMMANDS.items()}
     texts |= {name: f"{text}, as 'zmesh {name}' does" for name, text in _PROMPT_GROUPS.items()}
     usages = _usages()
     width = max(map(len, usages.values())) + 2
-    return [f"{usage:<{width}}{texts[name]}" for name, usage in usages.items()]
+    entries = {name: f"  {usage:<{width}}{texts[name]}" for name, usage in usages.items()}
+    return [line for topic, lines in by_topic(entries).items() for line in (f"{topic}:", *lines)]
 
 
 # -- agents of the node ------------------------------------------------------------------------------------------------

@@ -384,7 +384,29 @@ seconds, whole_number = parse_as(positive, ValueKind.SECONDS.value), parse_as(co
 SWITCH = {"action": "store_true"}
 
 COMMANDS: dict[str, Command] = {}  # filled by the modules that have commands, in the order of their import
-_LISTED_MODULES = ("assistant", "completion", "commands", "doctor", "monitoring", "policy", "token", "audit")
+# The first words of all commands, by task. Help and documentation list them in this order.
+TOPICS = {
+    "everyday": ("functions", "call", "members", "agents", "invite", "doctor"),
+    "messages": (
+        "send",
+        "request",
+        "publish",
+        "listen",
+        "say",
+        "join",
+        "leave",
+        "why",
+        "dead-letters",
+        "replay",
+        "purge",
+    ),
+    "shared state": ("state", "raft"),
+    "machines": ("machines", "admit", "revoke", "reinstate", "revoked", "drain", "maintenance", "authority", "init"),
+    "who may do what": ("policy", "token", "tokens", "revoke-token", "certificate", "audit"),
+    "stored data": ("backup", "restore", "encrypt"),
+    "watching and measuring": ("top", "events", "losses", "ping", "bench", "ready", "report"),
+    "other": ("mcp", "completion", "help", "quit"),
+}
 GROUPS = {
     "dead-letters": "list, replay or purge durable messages that a node's handlers could not process",
     "state": "read, write and watch what agents share",
@@ -400,9 +422,15 @@ OnDisk = TypeVar("OnDisk", bound=Callable[..., Iterable[Report] | None])
 
 def listed_commands() -> dict[str, Command]:
     """``COMMANDS`` in the order in which they are shown, whichever module was imported first."""
-    places = {f"zmesh.tools.{name}": place for place, name in enumerate(_LISTED_MODULES)}
-    listed = sorted(COMMANDS.values(), key=lambda each: places.get((each.run or each.on_disk).__module__, len(places)))
+    places = {word: place for place, word in enumerate(word for words in TOPICS.values() for word in words)}
+    listed = sorted(COMMANDS.values(), key=lambda each: places[each.name.partition(" ")[0]])
     return {each.name: each for each in listed}
+
+
+def by_topic(items: Mapping[str, T]) -> dict[str, list[T]]:
+    """Arrange items under the topics of their keys, which are the first words of commands."""
+    arranged = {topic: [items[word] for word in words if word in items] for topic, words in TOPICS.items()}
+    return {topic: found for topic, found in arranged.items() if found}
 
 
 def network_command(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -164,6 +165,14 @@ def incident_report(incident: Incident) -> Report:
     fields = {"kind": incident.kind, "reason": incident.reason, "source": incident.source, "count": incident.count}
     text = f"! {incident.kind.replace('_', ' ')} from {incident.source or 'this node'}: {incident.reason}{times}"
     return Report("incident", [text], fields, timed=True)
+
+
+def damage_reports(losses: Sequence[Any], path: Path) -> list[Report]:
+    """What was lost from a damaged file."""
+    return [
+        incident_report(zmesh.Incident(kind=loss.cause, reason=loss.detail, source=str(path), count=loss.count))
+        for loss in losses
+    ]
 
 
 def _changes(before: NodeInfo, now: NodeInfo) -> Iterator[tuple[str, str]]:

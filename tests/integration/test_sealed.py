@@ -16,6 +16,7 @@ from zmesh.messaging.runtime import unsealed
 from zmesh.security import Keystore
 from zmesh.security.sealing import purpose_of_message
 from zmesh.tools import commands
+from zmesh.tools.state import get as state_get
 
 SECRET = b"the code of the door is 1234"
 
@@ -362,7 +363,7 @@ async def test_readers_are_names_and_a_command_shows_no_value_that_is_sealed_for
                 a.seal(SECRET, readers)
         await a.state.put("code", SECRET, readers=["b"])
         with pytest.raises(Refused, match="a has sealed it for b, and not for a"):
-            await anext(commands.get(commands.CommandContext(a, PATIENCE_S, print), "code", False))
+            await anext(state_get(commands.CommandContext(a, PATIENCE_S, print), "code", False))
 
 
 # -- groups ------------------------------------------------------------------------------------------------------------

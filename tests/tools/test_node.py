@@ -38,7 +38,7 @@ from tests.tools.programs import (
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.control.planes import ENROL_TIMEOUT_S
-from zmesh.tools.commands import parse_destination
+from zmesh.tools.messages import parse_destination
 from zmesh.tools.node import MOST_SHOWN, Offer, echo_offer, help_lines, load_offer, parse_line
 
 # -- what can be typed at the prompt, and what a typing error gets -----------------------------------------------------
@@ -153,7 +153,7 @@ def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
 
 
 def test_help_has_a_line_for_each_command() -> None:
-    names = [line.split()[0] for line in help_lines()]
+    names = [line.split()[0] for line in help_lines() if line.startswith(" ")]
     talk = ["send", "request", "publish", "join", "leave", "say", "why"]
     work = ["dead-letters", "replay", "purge", "invite", "revoke", "reinstate", "maintenance", "drain", "admit"]
     groups = ["state", "policy", "audit", "authority", "raft"]

@@ -36,8 +36,8 @@ from zmesh import (
     __version__,
 )
 from zmesh.model import payload_fields
-from zmesh.tools.commands import agent_row, node_row
 from zmesh.tools.console import ExitCode, Report, clean, exit_code_of, run_program
+from zmesh.tools.members import agent_row, node_row
 from zmesh.tools.output import (
     SHOWN_CHARACTERS,
     RegistryReports,

@@ -1,7 +1,7 @@
 """The agent registry: the nodes and agents of the mesh, and the node that messages for an agent go to.
 
 ``ListedNode.info`` and ``ListedNode.agent`` make the ``NodeInfo`` and the ``AgentNode`` that users get. A new field of
-either begins there and in ``zmesh.model``; ``zmesh members`` and ``zmesh agents`` print it in ``tools/commands.py``.
+either begins there and in ``zmesh.model``; ``zmesh members`` and ``zmesh agents`` print it in ``tools/members.py``.
 """
 
 from __future__ import annotations

@@ -1,0 +1,189 @@
+"""``zmesh state``, which reads, writes and watches the shared state."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import AsyncGenerator
+from typing import Any
+
+from zmesh.errors import UsageError
+from zmesh.gateway.nesting import for_json
+from zmesh.model import (
+    DistributedState,
+    payload_fields,
+)
+from zmesh.tools.commands import CommandContext, in_rows
+from zmesh.tools.console import NoSuchKey, Report
+from zmesh.tools.options import (
+    SWITCH,
+    Argument,
+    Reports,
+    network_command,
+    parse_as,
+    seconds,
+    whole_number,
+)
+from zmesh.tools.output import (
+    payload_text,
+)
+
+
+def _value_fields(key: str, kind: str, value: Any) -> dict[str, object]:
+    """A value in a form for JSON; null if the key has no value."""
+    shown = payload_fields(value) if isinstance(value, bytes) else {"value": for_json(value)}
+    return {"key": key, "kind": kind, **shown}
+
+
+def _value_text(value: Any) -> str:
+    if not isinstance(value, bytes):
+        value = json.dumps(for_json(value), ensure_ascii=False).encode()
+    return payload_text(value)
+
+
+KEY = Argument("key", "the name of the value", "KEY")
+PREFIX = Argument("prefix", "only keys that begin with this", "PREFIX", options={"nargs": "?", "default": ""})
+STRONG = Argument("--strong", "use the strong store, which all nodes agree on", options=SWITCH | {"dest": "is_strong"})
+
+
+@network_command("state get", "print what a key holds; bytes go to a pipe or file as they are", KEY, STRONG)
+async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
+    state = context.network.state
+    if is_strong:
+        value = await state.strong(key, timeout_s=context.timeout_s).get()
+        found: dict[str, Any] = {} if value is None else {"strong": value}
+    else:
+        found = await state.contents(key)
+    if not found:
+        where = "the strong store" if is_strong else "the weak store; --strong looks in the strong one"
+        raise NoSuchKey(f"there is nothing under {key!r} ({where})")
+    if not is_strong and "versioned" in found:
+        await state.siblings(key)  # raises ``Refused`` if it is sealed for other nodes
+    for kind, value in found.items():
+        data = value if isinstance(value, bytes) else None
+        yield Report("value", [_value_text(value)], _value_fields(key, kind, value), data=data)
+
+
+@network_command(
+    "state put",
+    "write bytes under a key",
+    KEY,
+    Argument("text", "what to write; - reads it from standard input", "VALUE", str),
+    Argument("--ttl", "remove the key after this time", "SECONDS", seconds),
+    STRONG,
+)
+async def put(context: CommandContext, key: str, payload: bytes, ttl: float | None, is_strong: bool) -> Reports:
+    state = context.network.state
+    if is_strong:
+        revision = await state.strong(key, timeout_s=context.timeout_s).put(payload, ttl_s=ttl)
+        yield Report("written", [f"written, as revision {revision}"], {"key": key, "revision": revision})
+        return
+    there = await state.siblings(key) if state.may_read(key) else None  # some nodes may write but not read
+    written = await state.put(key, payload, seen=there, ttl_s=ttl)
+    await state.flushed()
+    replaced = [payload_text(each.data) for each in there or ()]
+    lines = [f"written, as version {written.version}"]
+    if len(replaced) > 1:  # the user may not know that there were several
+        lines.append(f"in place of {len(replaced)} values that were written at the same time: {', '.join(replaced)}")
+    fields = {"key": key, "version": written.version, "replicas": written.replicas, "replaced": replaced}
+    yield Report("written", lines, fields)
+
+
+@network_command("state delete", "remove a key", KEY, STRONG)
+async def delete(context: CommandContext, key: str, is_strong: bool) -> Reports:
+    state = context.network.state
+    if is_strong:
+        was_there = await state.strong(key, timeout_s=context.timeout_s).delete()
+    else:
+        was_there = not state.may_read(key) or bool(await state.contents(key))
+        await state.delete(key)
+        await state.flushed()
+    yield Report("deleted", ["deleted" if was_there else "nothing was there"], {"key": key, "was_there": was_there})
+
+
+@network_command("state list", "list keys with their kinds and values", PREFIX, STRONG)
+async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Reports:
+    state, found = context.network.state, list[tuple[str, str, Any]]()
+    if is_strong:
+        values = await state.strong_items(prefix, timeout_s=context.timeout_s)
+        found = [(key, "strong", value) for key, value in values.items()]
+    else:
+        for key in await state.keys(prefix):
+            found += [(key, kind, value) for kind, value in (await state.contents(key)).items()]
+    for report in in_rows(
+        "value", found, lambda each: [each[0], each[1], _value_text(each[2])], lambda each: _value_fields(*each)
+    ):
+        yield report
+
+
+@network_command(
+    "state watch",
+    "print all keys, and then each change, until interrupted",
+    PREFIX,
+    Argument("--count", "stop after N lines", "N", whole_number),
+    STRONG,
+    is_endless=True,
+)
+async def watch(context: CommandContext, prefix: str, count: int | None, is_strong: bool) -> Reports:
+    """Print the present values, then each change, until ``count`` lines are printed."""
+    if is_strong and not prefix:
+        raise UsageError("say which key to watch: 'zmesh state watch KEY --strong'")
+    shown = 0
+    async with contextlib.aclosing((_strong_changes if is_strong else _changes)(context, prefix)) as changes:
+        async for key, kind, value in changes:
+            line = f"{key}  {_value_text(value)}" if kind else f"{key}  (removed)"
+            yield Report("changed", [line], _value_fields(key, kind, value), timed=True)
+            shown += 1
+            if shown == count:
+                return
+
+
+async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple[str, str, Any], None]:
+    """Yield key, kind and value. The kind is empty for a key that has no value any more."""
+    state, told = context.network.state, set[str]()  # the first keys may include some that were just deleted
+    async for key in state.watch(prefix):
+        found = await state.contents(key)
+        for kind, value in found.items() or ([("", None)] if key in told else []):
+            told.add(key)
+            yield key, kind, value
+
+
+async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[tuple[str, str, Any], None]:
+    async for value in context.network.state.strong(key, timeout_s=context.timeout_s).watch():
+        yield key, "" if value is None else "strong", value
+
+
+@network_command("state siblings", "print all values of a key that were written at the same time, the latest last", KEY)
+async def siblings(context: CommandContext, key: str) -> Reports:
+    found = await context.network.state.siblings(key)
+    if not found:
+        raise NoSuchKey(f"there is no versioned value under {key!r} ('zmesh state list' has all keys)")
+    for report in in_rows("sibling", found, _sibling_row, _sibling_fields):
+        yield report
+
+
+def _sibling_row(state: DistributedState) -> list[str]:
+    return [f"version {state.version}", f"by agent {state.agent_id}", payload_text(state.data)]
+
+
+def _sibling_fields(state: DistributedState) -> dict[str, object]:
+    about = {"key": state.state_id, "version": state.version, "vector_clock": state.vector_clock}
+    return {**about, "agent_id": state.agent_id, **payload_fields(state.data)}
+
+
+@network_command(
+    "state counter",
+    "print a counter",
+    KEY,
+    Argument("--add", "add a whole number first", "N", parse_as(int, "a whole number"), {"default": 0}),
+)
+async def counter(context: CommandContext, key: str, add: int) -> Reports:
+    state, shared = context.network.state, context.network.state.counter(key)
+    if add:
+        await shared.add(add)
+        await state.flushed()
+        if not state.may_read(key):
+            yield Report("counter", ["added; this node may not read the sum"], {"key": key, "value": None})
+            return
+    value = await shared.value()
+    yield Report("counter", [str(value)], {"key": key, "value": value})
