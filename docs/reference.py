@@ -41,6 +41,7 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "zmesh": {
         "A node of the mesh": "AgentNetwork NetworkConfig Timings run event_loop_name NetworkInfo Statistics "
         "Durations NodeActivity Unfinished AuthorityMember NearbyMesh JoinRequest Incident IncidentKind",
+        "Functions": "FunctionInfo pack unpack",
         "Agents and messages": "Agent AgentMessage Capability Choice MessagePriority MessageType Overflow HealthCheck "
         "Receipt MessageState Retention MissedMessages",
         "Requests and streams": "RequestOptions Stream Progress resumable without_deadline",
@@ -57,7 +58,8 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "zmesh.errors": {
         "Errors": "NetworkError UsageError ConfigurationError AddressInUse KeystoreError InvitationError NotJoined "
-        "UnknownAgent AgentExists MessageTooLarge JournalError PeerError PeerLost RequestTimeout MinorityPartition "
+        "UnknownAgent UnknownFunction InvalidArguments "
+        "AgentExists MessageTooLarge JournalError PeerError PeerLost RequestTimeout MinorityPartition "
         "LockLost ConcurrentWrites MailboxFull HandlerFailed MessageFailed MessageRefused Refused ProtocolViolation "
         "InternalError check",
     },

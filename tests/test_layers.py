@@ -47,6 +47,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "discovery": frozenset({"*", "aiohttp", "dns", "ifaddr", "msgspec", "zeroconf"}),
     "storage": frozenset({"*", "msgspec", "sqlcipher3"}),
     "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
+    "functions": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic
     "registry": frozenset({"*", "msgspec"}),
     "coordinator": frozenset({"*", "msgspec"}),
     "monitoring": frozenset({"*", "msgspec"}),

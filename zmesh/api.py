@@ -36,6 +36,8 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
+from zmesh.functions.encoding import pack, unpack
+from zmesh.functions.signatures import FunctionInfo
 from zmesh.incidents import Incident, IncidentKind
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.delivery_status import Receipt
@@ -111,6 +113,7 @@ __all__ = [
     "Explanation",
     "Fence",
     "Flag",
+    "FunctionInfo",
     "HandlerFailed",
     "HealthCheck",
     "Holder",
@@ -189,10 +192,12 @@ __all__ = [
     "back_up_strong_state",
     "event_loop_name",
     "once",
+    "pack",
     "restore_state",
     "restore_strong_state",
     "resumable",
     "run",
+    "unpack",
     "why_in_journal",
     "without_deadline",
 ]

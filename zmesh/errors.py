@@ -114,6 +114,12 @@ class InvalidArguments(UsageError):
         super().__init__(*args)
         self.is_of_call = is_of_call  # a call has raised it: a handler that lets it escape has failed itself
 
+    @property
+    def path(self) -> str:
+        """Where the wrong value is, such as ``order.items[2].count``; "" if the arguments are wrong as a whole."""
+        head, found, rest = str(self).partition(": argument `")
+        return rest.partition("`: ")[0] if found and ": " not in head else ""
+
 
 class AgentExists(UsageError):
     """This node already has an agent with that id."""

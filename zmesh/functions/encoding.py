@@ -1,0 +1,425 @@
+"""Typed values as MessagePack or JSON, and their JSON schemas.
+
+msgspec does the work. Hooks add pydantic's models and numpy's arrays, if the program has imported those libraries.
+Nothing is pickled: the receiver's annotations alone decide which classes are made.
+"""
+
+from __future__ import annotations
+
+import codecs
+import dataclasses
+import os
+import re
+import sys
+import typing
+from collections import deque
+from collections.abc import Iterator, Mapping, MappingView
+from contextlib import suppress
+from functools import lru_cache, partial
+from pathlib import PurePath
+from typing import Any, Final, TypeVar, overload
+
+import msgspec
+
+from zmesh.errors import UsageError
+from zmesh.functions.arrays import ARRAY_BYTES, ArrayBytes, is_array_type, is_packed_array, read_array, write_array
+
+T = TypeVar("T")
+Payload = bytes | bytearray | memoryview
+
+CACHED_TYPES: Final = 512
+SHOWN_CHARS: Final = 60  # of a wrong value, in an error
+EXPLAINED_BYTES: Final = 1024 * 1024  # a larger payload is not decoded a second time to show its wrong value
+
+_AT: Final = re.compile(r"(.*?)(?: - at `(key` in `)?\$(.*)`)?", re.DOTALL)  # how msgspec ends its errors
+_STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
+_FIELD: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
+_INSIDE: Final = re.compile(r"inside `(.*?)`: (.*)", re.DOTALL)  # how the hook for pydantic continues a path
+
+
+class Mismatch(Exception):
+    """A value does not fit its type, or cannot be sent. ``path`` is like ``order.items[2]``, or "" for the whole."""
+
+    def __init__(self, path: str, problem: str) -> None:
+        super().__init__(f"{path}: {problem}" if path else problem)
+        self.path, self.problem = path, problem
+
+
+MISSING: Final = "missing"
+UNKNOWN: Final = "unknown"
+
+
+def is_json(payload: Payload) -> bool:
+    """Whether the arguments of a call are JSON. A MessagePack map begins with 0x80 to 0x8F, 0xDE or 0xDF."""
+    return not payload or not 0x80 <= payload[0] < 0xE0
+
+
+def pack(value: object) -> bytes:
+    """Encode a value as MessagePack, for a message or a shared value. It may be anything that a function can take.
+
+    Raises ``UsageError``.
+    """
+    try:
+        return write(value)
+    except Mismatch as error:
+        raise UsageError(f"this value cannot be packed: {error}") from None
+
+
+@overload
+def unpack(payload: Payload, kind: type[T]) -> T: ...
+@overload
+def unpack(payload: Payload, kind: object = ...) -> Any: ...
+def unpack(payload: Payload, kind: object = Any) -> Any:
+    """Decode what ``pack`` has made, or JSON, and check that it is of the type ``kind``.
+
+    Raises ``UsageError`` with the path of the wrong value, what was expected, and what came.
+    """
+    if not isinstance(payload, Payload):
+        raise UsageError(f"unpack takes bytes, such as message.payload, not {type(payload).__name__}")
+    try:
+        # In MessagePack, a first byte outside 0x80 to 0xDF is a whole number, and nothing follows it.
+        return reader_of(kind).read(payload, as_json=len(payload) > 1 and is_json(payload))
+    except Mismatch as error:
+        raise UsageError(f"this payload cannot be unpacked as {name_of(kind)}: {error}") from None
+
+
+def name_of(kind: object) -> str:
+    return kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")
+
+
+# -- writing -----------------------------------------------------------------------------------------------------------
+
+
+def write(value: object, as_json: bool = False) -> bytes:
+    """Raises ``Mismatch``."""
+    try:
+        return _write_json(value) if as_json else _write_msgpack(value)
+    except RecursionError:
+        raise Mismatch("", "nested too deeply, or contains itself") from None
+    except (TypeError, ValueError, OverflowError, msgspec.EncodeError) as error:
+        raise Mismatch("", str(error)) from None
+
+
+def _plain(value: Any, *, as_json: bool) -> Any:
+    """What stands on the wire for a value that msgspec does not know."""
+    if numpy := sys.modules.get("numpy"):
+        if isinstance(value, numpy.ndarray):
+            return write_array(value, as_json=as_json)
+        if isinstance(value, numpy.generic) and not isinstance(item := value.item(), numpy.generic):
+            return item
+    if _is_model(type(value)):
+        return _fields_of(value, as_json=as_json)
+    for known, convert in _CONVERSIONS:
+        if isinstance(value, known):
+            return convert(value)
+    if core := sys.modules.get("pydantic_core"):  # the fields of a model: secrets, URLs, addresses
+        if hasattr(value, "get_secret_value") and not as_json:
+            return value.get_secret_value()
+        if not isinstance(value, Iterator):  # pydantic would read it, and it may never end
+            with suppress(ValueError):
+                return core.to_jsonable_python(value)
+    raise TypeError(f"a `{type(value).__name__}` cannot be sent: {_WHAT_TRAVELS}")
+
+
+def _fields_of(model: Any, *, as_json: bool) -> Any:
+    if as_json:
+        with suppress(ValueError):  # it has an array, for example
+            return model.model_dump(mode="json", by_alias=True)
+    return model.model_dump(by_alias=as_json or not _by_name(), round_trip=True)
+
+
+_WHAT_TRAVELS: Final = (
+    "use plain values, lists, dicts, dataclasses, msgspec's Structs, pydantic's models or numpy's arrays"
+)
+_CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
+    (str, str.__str__),  # subclasses, such as the safe texts of web frameworks
+    (int, int),
+    (float, float),
+    (bytes, memoryview),
+    (PurePath, os.fspath),
+    (Mapping, dict),
+    (range | deque | MappingView, list),
+)
+_write_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=partial(_plain, as_json=False)).encode
+_write_json: Final = msgspec.json.Encoder(enc_hook=partial(_plain, as_json=True)).encode
+
+
+# -- reading -----------------------------------------------------------------------------------------------------------
+
+
+class Reader:
+    """Decodes and checks values of one type, which ``readable`` has returned. Any thread may use it."""
+
+    def __init__(self, kind: Any) -> None:
+        self._arrays_seen = 0
+        self._has_untyped_parts = _has_untyped_parts(msgspec.inspect.type_info(kind), set())
+        self._json = msgspec.json.Decoder(kind, dec_hook=partial(_typed, as_json=True)).decode
+        self._msgpack = msgspec.msgpack.Decoder(kind, dec_hook=_typed, ext_hook=self._extension).decode
+
+    def read(self, payload: Payload, *, as_json: bool = False) -> Any:
+        """Raises ``Mismatch``."""
+        try:
+            if as_json:
+                return self._read_json(payload)
+            before = self._arrays_seen
+            value = self._msgpack(payload)
+            return _with_arrays(value) if self._arrays_seen != before and self._has_untyped_parts else value
+        except msgspec.ValidationError as error:
+            raise _explained(str(error), payload, as_json) from None
+        except RecursionError:
+            raise Mismatch("", "nested too deeply") from None
+        except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
+            raise Mismatch("", str(error)) from None
+
+    def _read_json(self, payload: Payload) -> Any:
+        if payload and payload[0] >= 0xE0:  # a byte order mark, as programs on Windows write it
+            payload = codecs.decode(payload, "utf-8-sig" if payload[0] == 0xEF else "utf-16").encode()
+        try:
+            return self._json(payload)
+        except msgspec.ValidationError as error:
+            if "got `float`" not in str(error):
+                raise
+        return self._json(_write_json(_whole_numbers(payload)))  # for JSON Schema, 5.0 is an integer
+
+    def _extension(self, code: int, view: memoryview) -> Any:
+        if code != ARRAY_BYTES:
+            return msgspec.msgpack.Ext(code, bytes(view))
+        self._arrays_seen += 1
+        return ArrayBytes(view)
+
+
+def reader_of(kind: Any) -> Reader:
+    """Raises ``Mismatch`` for a type that cannot be received."""
+    try:
+        return _cached_reader(kind)
+    except TypeError:  # not hashable
+        return Reader(readable(kind))
+
+
+@lru_cache(CACHED_TYPES)
+def _cached_reader(kind: Any) -> Reader:
+    return Reader(readable(kind))
+
+
+def _number(text: str) -> float | int:
+    return int(number) if (number := float(text)).is_integer() and abs(number) <= 2**53 else number
+
+
+_whole_numbers: Final = msgspec.json.Decoder(float_hook=_number).decode
+
+
+def _typed(kind: Any, value: Any, *, as_json: bool = False) -> Any:
+    """A value of a type that msgspec does not know."""
+    if is_array_type(kind):
+        return read_array(value, kind)
+    if kind is object:
+        return _with_arrays(value)
+    if isinstance(kind, type) and issubclass(kind, PurePath):
+        return kind(msgspec.convert(value, str))
+    adapter = _adapter(kind)
+    try:
+        if as_json:
+            return adapter.validate_json(_write_json(value))
+        # Not strict, because tuples, sets and dates have become lists and texts on their way.
+        return adapter.validate_python(_with_arrays(value), strict=False, **_by_name())
+    except sys.modules["pydantic"].ValidationError as error:
+        first = error.errors()[0]
+    path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in first["loc"])
+    problem = MISSING if first["type"] == "missing" else f"{first['msg']}, got {_shown(first['input'])}"
+    raise ValueError(f"inside `{path}`: {problem}")
+
+
+def _with_arrays(value: Any) -> Any:
+    """The value with an array for each packed one that no annotation has announced."""
+    if is_packed_array(value):
+        return read_array(value) if "numpy" in sys.modules else value | {"data": bytes(value["data"].view)}
+    if isinstance(value, dict | list):
+        for key, part in list(value.items() if isinstance(value, dict) else enumerate(value)):
+            if not isinstance(part, str | int | float):
+                value[key] = _with_arrays(part)
+    elif isinstance(value, tuple):
+        return tuple.__new__(type(value), map(_with_arrays, value))
+    elif isinstance(value, msgspec.Struct):
+        for name in value.__struct_fields__:
+            msgspec.structs.force_setattr(value, name, _with_arrays(getattr(value, name)))
+    elif dataclasses.is_dataclass(value):
+        for field in dataclasses.fields(value):
+            object.__setattr__(value, field.name, _with_arrays(getattr(value, field.name)))
+    return value
+
+
+def _parts(info: Any) -> Iterator[Any]:
+    """The types directly within one that ``msgspec.inspect`` has described."""
+    for value in msgspec.structs.astuple(info):
+        for each in value if isinstance(value, tuple) else (value,):
+            if isinstance(each, msgspec.inspect.Type | msgspec.inspect.Field):
+                yield each
+
+
+def _has_untyped_parts(info: Any, seen: set[int]) -> bool:
+    if isinstance(info, msgspec.inspect.AnyType):
+        return True
+    seen.add(id(info))
+    return any(_has_untyped_parts(part, seen) for part in _parts(info) if id(part) not in seen)
+
+
+# -- what was wrong ----------------------------------------------------------------------------------------------------
+
+
+def _explained(text: str, payload: Payload, as_json: bool) -> Mismatch:
+    """An error of msgspec with its whole path, and with the value that came."""
+    problem, is_key, path = (part or "" for part in _AT.fullmatch(text).groups())  # type: ignore[union-attr]  # it matches all
+    if inside := _INSIDE.fullmatch(problem):
+        return Mismatch((path + inside[1]).lstrip("."), inside[2][:1].lower() + inside[2][1:])
+    if field := _FIELD.fullmatch(problem):
+        return Mismatch(f"{path}.{field[2]:.{SHOWN_CHARS}}".lstrip("."), MISSING if "missing" in field[1] else UNKNOWN)
+    problem = f"{problem[:1].lower()}{problem[1:]:.500}"
+    if is_key:
+        problem = f"a key is wrong: {problem}"
+    elif len(payload) <= EXPLAINED_BYTES:
+        with suppress(msgspec.DecodeError, RecursionError, LookupError, TypeError, ValueError):
+            came = _value_at(path, (msgspec.json if as_json else msgspec.msgpack).decode(payload))
+            if came is not None and not is_packed_array(came) and "an array of" not in problem:
+                problem += f": {_shown(came)}" if ", got " in problem else f", got {_shown(came)}"
+    return Mismatch(path.lstrip("."), problem)
+
+
+def _value_at(path: str, value: Any) -> Any:
+    for name, index in _STEP.findall(path):
+        if index == "...":  # msgspec does not name the key of a dict
+            (value,) = value.values()
+        else:
+            value = value[name or int(index)]
+    return value
+
+
+def _shown(value: object) -> str:
+    if isinstance(value, dict | list) and len(value) > SHOWN_CHARS:
+        return f"{len(value):,} items"
+    text = repr(value[: SHOWN_CHARS + 1] if isinstance(value, str | bytes) else value)
+    return text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}..."
+
+
+# -- types -------------------------------------------------------------------------------------------------------------
+
+
+class _ForPydantic(type):
+    """Stands for a type that only pydantic can check, such as a union of models."""
+
+    kind: Any
+
+    def __instancecheck__(cls, value: object) -> bool:
+        return True
+
+
+def readable(kind: Any) -> Any:
+    """The type that msgspec is to decode for an annotation. Raises ``Mismatch`` if no value of it can be received."""
+    try:
+        if not _has_rules_of_pydantic(kind):
+            msgspec.msgpack.Decoder(kind)
+            msgspec.json.Decoder(kind)
+            _check_classes(msgspec.inspect.type_info(kind), set())
+            return kind
+        problem = "pydantic refuses it"
+    except (TypeError, NameError, ValueError) as error:
+        problem = str(error)
+    if pydantic := sys.modules.get("pydantic"):
+        with suppress(pydantic.PydanticUserError, NameError):
+            stand_in = _ForPydantic("Value", (), {"kind": kind})
+            _adapter(stand_in).json_schema()
+            return stand_in
+    raise Mismatch("", problem)
+
+
+def _check_classes(info: Any, seen: set[int]) -> None:
+    """msgspec takes every class for one that a hook will make."""
+    if isinstance(info, msgspec.inspect.CustomType):
+        kind = typing.get_origin(info.cls) or info.cls
+        is_path = isinstance(kind, type) and issubclass(kind, PurePath)
+        if not (kind is object or is_path or is_array_type(kind) or _is_model(kind)):
+            raise TypeError(f"a `{name_of(kind)}` cannot be sent: {_WHAT_TRAVELS}")
+    seen.add(id(info))
+    for part in _parts(info):
+        if id(part) not in seen:
+            _check_classes(part, seen)
+
+
+def _has_rules_of_pydantic(kind: Any) -> bool:
+    """Whether it has limits or validators that msgspec would ignore, as in ``Annotated[int, Field(gt=0)]``."""
+    if type(kind).__module__.partition(".")[0] in ("pydantic", "annotated_types") and not isinstance(kind, type):
+        return True
+    if dataclasses.is_dataclass(kind) and hasattr(kind, "__pydantic_validator__"):
+        return True
+    return any(map(_has_rules_of_pydantic, typing.get_args(kind)))
+
+
+def _is_model(kind: object) -> bool:
+    return "pydantic" in sys.modules and isinstance(kind, type) and issubclass(kind, sys.modules["pydantic"].BaseModel)
+
+
+@lru_cache(CACHED_TYPES)
+def _adapter(kind: Any) -> Any:
+    return sys.modules["pydantic"].TypeAdapter(kind.kind if isinstance(kind, _ForPydantic) else kind)
+
+
+@lru_cache(1)
+def _by_name() -> dict[str, bool]:
+    """Between Python programs, fields have their own names: a field may have two different aliases."""
+    version = tuple(map(int, re.findall(r"\d+", sys.modules["pydantic"].VERSION)[:2]))
+    return {"by_name": True} if version >= (2, 11) else {}
+
+
+def schema_of(kind: Any, *, is_result: bool = False) -> dict[str, Any]:
+    """The JSON schema of a type that ``readable`` has returned. It has no ``$ref``, which many MCP clients reject."""
+    try:
+        (root,), named = msgspec.json.schema_components([kind], schema_hook=partial(_schema, is_result=is_result))
+    except TypeError:  # it exists only in MessagePack, as ``Ext`` does
+        return {}
+    return typing.cast("dict[str, Any]", _inlined(root, named))
+
+
+def _schema(kind: Any, *, is_result: bool) -> dict[str, Any]:
+    if kind is object:
+        return {"description": "any value"}
+    if is_array_type(kind):
+        return {"type": "array", "items": {}, "description": "an array of numbers, as nested lists"}
+    if issubclass(kind, PurePath):
+        return {"type": "string", "format": "path"}
+    try:
+        schema = _adapter(kind).json_schema(mode="serialization" if is_result else "validation")
+    except sys.modules["pydantic"].PydanticUserError:  # a model with an array
+        return {"type": "object", "title": kind.__name__}
+    return _inlined(schema, schema.pop("$defs", {})) or {"description": "any value"}
+
+
+_WITH_SCHEMAS: Final = (
+    "items",
+    "additionalProperties",
+    "propertyNames",
+    "anyOf",
+    "oneOf",
+    "allOf",
+    "prefixItems",
+    "not",
+)
+_WITH_NAMED_SCHEMAS: Final = ("properties", "patternProperties")
+_LEFT_OUT: Final = ("$ref", "discriminator", "uniqueItems")  # one refers to others; a set takes an item twice
+
+
+def _inlined(schema: Any, named: dict[str, Any], within: tuple[str, ...] = ()) -> Any:
+    """A type that contains itself is described once, and accepts anything of its kind below that."""
+    if isinstance(schema, list):
+        return [_inlined(each, named, within) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    flat = {key: value for key, value in schema.items() if key not in _LEFT_OUT}
+    flat |= {key: _inlined(flat[key], named, within) for key in _WITH_SCHEMAS if key in flat}
+    for key in _WITH_NAMED_SCHEMAS:
+        if key in flat:
+            flat[key] = {name: _inlined(each, named, within) for name, each in flat[key].items()}
+    if "$ref" not in schema:
+        return flat
+    name = schema["$ref"].rpartition("/")[2]
+    if name in within:
+        return {key: named[name][key] for key in ("title", "type") if key in named[name]} | flat
+    return _inlined(named[name], named, (*within, name)) | flat

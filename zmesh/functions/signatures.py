@@ -1,0 +1,243 @@
+"""What both ends of a call know from a function's signature: its arguments, its result, and its description."""
+
+from __future__ import annotations
+
+import collections.abc
+import inspect
+import typing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
+from zmesh.functions.encoding import (
+    MISSING,
+    UNKNOWN,
+    Mismatch,
+    Payload,
+    Reader,
+    is_json,
+    name_of,
+    readable,
+    schema_of,
+    write,
+)
+
+_ASYNC_STREAMS: Final = (collections.abc.AsyncIterator, collections.abc.AsyncGenerator, collections.abc.AsyncIterable)
+_STREAMS: Final = (*_ASYNC_STREAMS, collections.abc.Iterator, collections.abc.Generator, collections.abc.Iterable)
+_EMPTY: Final = inspect.Parameter.empty
+
+
+class FunctionInfo(msgspec.Struct, kw_only=True, frozen=True):
+    """A function of the mesh, as it describes itself."""
+
+    name: str  # by which it is called
+    description: str = ""  # its docstring
+    stream: bool = False  # whether it yields items
+    arguments: dict[str, Any] = {}  # the JSON schema of its arguments: an object with a property for each
+    result: dict[str, Any] = {}  # the JSON schema of its result, or of each item
+    nodes: tuple[str, ...] = ()  # the nodes that serve it
+
+
+class ContextParameter:
+    """The base of ``Context``. A first parameter of this type is filled by zmesh, and callers do not see it."""
+
+    __slots__ = ()
+
+
+class Signature:
+    """Encodes, checks and describes the calls of one function. Any thread may use it."""
+
+    def __init__(self, function: Callable[..., Any], name: str | None = None) -> None:
+        """Raises ``UsageError``, which names the parameter that cannot be sent."""
+        layers = list(_layers(function))
+        self.name: str = name or next((each.__name__ for each in layers if hasattr(each, "__name__")), "")
+        self.text = next(filter(None, (inspect.getdoc(each) for each in layers if not isinstance(each, partial))), "")
+        try:
+            declared = inspect.signature(function)
+        except (TypeError, ValueError, NameError) as error:
+            raise UsageError(f"the signature of {function!r:.100} cannot be read: {error}") from None
+
+        parameters = list(declared.parameters.values())
+        hints = {each.name: self._hint(each.annotation, layers[-1], f"parameter {each.name}") for each in parameters}
+        self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
+        parameters = parameters[self.takes_context :]
+        self.names = tuple(each.name for each in parameters)
+        self._by_position = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
+        self._parameters = [(each, hints[each.name], self._type_of(each, hints[each.name])) for each in parameters]
+        fields = [(each.name, kind, _default(each)) for each, _, kind in self._parameters]
+        self._arguments = Reader(msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True))
+
+        result = self._hint(declared.return_annotation, layers[-1], "the result")
+        returns = typing.get_origin(result) or result
+        yields = any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in layers)
+        self.is_stream = yields or returns in _STREAMS
+        self.is_async = returns in _ASYNC_STREAMS or any(
+            inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in layers
+        )
+        if returns in _STREAMS:
+            result = (*typing.get_args(result), Any)[0]
+        self._result_type = self._readable(Any if result in (typing.NoReturn, typing.Never) else result, "the result")
+        self._result = Reader(self._result_type)
+
+    def _hint(self, annotation: Any, function: Any, what: str) -> Any:
+        if annotation is _EMPTY:
+            return Any
+        holder = SimpleNamespace(__annotations__={"hint": annotation})
+        try:
+            names = getattr(function, "__globals__", {})
+            return typing.get_type_hints(holder, names, _enclosed(function), include_extras=True)["hint"]
+        except (NameError, TypeError, AttributeError, SyntaxError) as error:
+            raise UsageError(
+                f"{self.name}: the annotation of {what} cannot be read: {error}. Define or import its types at the top "
+                "of the module, and not under TYPE_CHECKING"
+            ) from None
+
+    def _type_of(self, parameter: inspect.Parameter, hint: Any) -> Any:
+        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            stars = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(parameter.kind, "")
+            remedy = "take a list or a dict instead" if stars else "remove the / after it"
+            raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by its name: {remedy}")
+        if _is_context(hint):
+            raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first one")
+        if parameter.default is None and hint is not Any:  # as in ``limit: int = None``
+            hint = typing.Optional[hint]  # noqa: UP045 (not every annotation supports |)
+        return self._readable(hint, f"parameter {parameter.name}")
+
+    def _readable(self, hint: Any, what: str) -> Any:
+        try:
+            return readable(hint)
+        except Mismatch as error:
+            raise UsageError(
+                f"{self.name}: {what} has the type {name_of(hint)}, which cannot travel: {error}"
+            ) from None
+
+    # -- the caller's side ---------------------------------------------------------------------------------------------
+
+    def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """Only what the caller passes is sent, so the server's defaults apply. Raises ``InvalidArguments``."""
+        if not args:
+            return pack_named(self.name, kwargs)
+        named = dict(zip(self._by_position, args, strict=False), **kwargs)
+        if len(named) != len(args) + len(kwargs):
+            for name in self._by_position[: len(args)]:
+                if name in kwargs:
+                    raise _refusal(self.name, name, "given twice, by position and by name")
+            taken = ", ".join(self._by_position) or "nothing"
+            raise _refusal(self.name, "", f"got {len(args)} arguments by position, but takes {taken} that way")
+        return pack_named(self.name, named)
+
+    def read_result(self, payload: Payload) -> Any:
+        """A result or an item. Raises ``HandlerFailed`` if it is not what the annotation promises."""
+        try:
+            return self._result.read(payload)
+        except Mismatch as error:
+            raise HandlerFailed(
+                "TypeError", f"the result of {self.name} does not fit its annotation: {error}"
+            ) from None
+
+    # -- the server's side ---------------------------------------------------------------------------------------------
+
+    def read_arguments(self, payload: Payload) -> dict[str, Any]:
+        """The checked arguments, from MessagePack or JSON. Raises ``InvalidArguments``."""
+        try:
+            return msgspec.structs.asdict(self._arguments.read(payload or b"{}", as_json=is_json(payload)))
+        except Mismatch as error:
+            path, problem = error.path, error.problem
+        if not path:
+            problem = f"the arguments must be one JSON object or MessagePack map: {problem}"
+        if not path or (problem in (MISSING, UNKNOWN) and path.isidentifier()):
+            problem += f"; it takes {', '.join(self.names) or 'no arguments'}"
+        raise _refusal(self.name, path, problem)
+
+    def write_result(self, value: object, as_json: bool) -> bytes:
+        """A result or an item. Raises ``TypeError``."""
+        try:
+            return write(value, as_json)
+        except Mismatch as error:
+            raise TypeError(f"the result of {self.name}: {error}") from None
+
+    def describe(self) -> FunctionInfo:
+        arguments = {
+            "type": "object",
+            "properties": {each.name: _described(each, hint, kind) for each, hint, kind in self._parameters},
+            "required": [each.name for each, _, _ in self._parameters if each.default is _EMPTY],
+            "additionalProperties": False,
+        }
+        result = schema_of(self._result_type, is_result=True)
+        return FunctionInfo(
+            name=self.name, description=self.text, stream=self.is_stream, arguments=arguments, result=result
+        )
+
+
+def pack_named(function: str, arguments: Mapping[str, Any]) -> bytes:
+    """The payload of a call with these arguments. Raises ``InvalidArguments``."""
+    try:
+        return write(arguments)
+    except Mismatch as whole:
+        for name, value in arguments.items():
+            try:
+                write(value)
+            except Mismatch as error:
+                raise _refusal(function, name, error.problem) from None
+        raise _refusal(function, "", whole.problem) from None
+
+
+def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
+    """``InvalidArguments.path`` reads this form."""
+    return InvalidArguments(f"{function}: argument `{path}`: {problem}" if path else f"{function}: {problem}")
+
+
+def _layers(function: Any) -> Iterator[Any]:
+    """The function, and what it wraps: decorators, ``partial``, bound methods and objects that can be called."""
+    if not callable(function):
+        raise UsageError(f"{function!r:.100} is not a function")
+    for _ in range(100):  # a wrapper may name itself
+        yield function
+        if hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        elif isinstance(function, partial):
+            function = function.func
+        elif inspect.ismethod(function):
+            function = function.__func__
+        elif inspect.isfunction(type(function).__call__):
+            function = type(function).__call__
+        else:
+            return
+
+
+def _enclosed(function: Any) -> dict[str, Any]:
+    """The names that a nested function takes from the one around it, and its type parameters."""
+    names = {each.__name__: each for each in getattr(function, "__type_params__", ())}
+    if inspect.isfunction(function):
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # not assigned yet
+                names[name] = cell.cell_contents
+    return names
+
+
+def _is_context(hint: Any) -> bool:
+    return isinstance(hint, type) and issubclass(hint, ContextParameter)
+
+
+def _default(parameter: inspect.Parameter) -> Any:
+    if parameter.default is _EMPTY:
+        return msgspec.NODEFAULT
+    if isinstance(parameter.default, str | int | float | None):
+        return parameter.default
+    return msgspec.field(default_factory=lambda: parameter.default)  # the same object, as in a local call
+
+
+def _described(parameter: inspect.Parameter, hint: Any, kind: Any) -> dict[str, Any]:
+    schema = schema_of(kind)
+    if texts := [each for each in getattr(hint, "__metadata__", ()) if isinstance(each, str)]:  # of Annotated
+        schema["description"] = " ".join(texts)
+    if parameter.default is not _EMPTY:
+        with suppress(Mismatch):  # only a default that a caller could send
+            Reader(kind).read(default := write(parameter.default, as_json=True), as_json=True)
+            schema["default"] = msgspec.json.decode(default)
+    return schema
