@@ -28,6 +28,7 @@ from zmesh.messaging.mailbox import DEFAULT_LIMIT
 from zmesh.messaging.routing import RouteInfo
 from zmesh.messaging.why import Explanation, explain
 from zmesh.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
+from zmesh.monitoring.doors import DoorRefusal
 from zmesh.node import AuthorityMember, NetworkInfo, Node
 from zmesh.planes import Planes
 from zmesh.process.loop import finished
@@ -68,6 +69,7 @@ class AgentNetwork:
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
+        self._policy_listeners: dict[object, Callable[[], None]] = {}
 
     async def join_network(self, addresses: Sequence[str] = (), *, allow_other_mesh: bool = False) -> None:
         """Join the mesh, and look for other nodes at ``addresses`` and by every configured way of discovery.
@@ -106,6 +108,7 @@ class AgentNetwork:
             credentials.release()
             raise
         self._node = node
+        node.plane.runtime.access.on_policy.append(self._policy_changed)
         try:
             await node.start(addresses)
         except BaseException:
@@ -497,9 +500,51 @@ class AgentNetwork:
         """
         return self._joined.plane.runtime.access.allows_roles(tuple(roles), act, *self._reached(act, target))
 
-    def check_roles(self, roles: Sequence[str], act: Act, target: str | int) -> None:
-        """Raise ``Refused`` unless ``allows_roles`` is true. ``zmesh policy show`` counts these refusals."""
+    def check_roles(self, roles: Sequence[str], act: Act, target: str | int, *, who: str = "") -> None:
+        """Raise ``Refused`` unless ``allows_roles`` is true.
+
+        ``zmesh policy observe`` and the audit log count these refusals for ``who``, such as ``token anna``, or else for
+        this node.
+        """
         self._joined.plane.runtime.access.check_roles(tuple(roles), act, *self._reached(act, target))
+
+    def on_policy_change(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call ``callback()`` when a policy is applied, observed or removed here. Returns a function that ends this.
+
+        A program that acts for others then checks again what they have open. The callback is a plain function, and is
+        called on the event loop before anything else is done under the new policy.
+        """
+        self._policy_listeners[key := object()] = callback
+
+        def stop() -> None:
+            self._policy_listeners.pop(key, None)
+
+        return stop
+
+    def _policy_changed(self) -> None:
+        for key, callback in list(self._policy_listeners.items()):
+            try:
+                if key in self._policy_listeners:
+                    callback()
+            except Exception as error:  # noqa: BLE001  # reported: the others must still be called
+                self._joined.plane.runtime.tasks.failed("a callback of on_policy_change", error)
+
+    def note_refusal(self, door: str, cause: str, who: str = "", what: str = "", rule: str = "") -> None:
+        """Count something that a program has refused to an outsider, as the gateway does for a wrong token.
+
+        ``door`` and ``cause`` are fixed words. With ``who``, the audit log gets an entry, within a ration. Pass no
+        secrets. Raises ``NotJoined``.
+        """
+        node = self._joined
+        node.auditor.doors.add(DoorRefusal(who, what, rule, str(door)), cause, node.plane.runtime.clock())
+
+    def refusals_by_door(self) -> dict[tuple[str, str], int]:
+        """How often outsiders were refused since the node joined, by door and cause. Raises ``NotJoined``.
+
+        The doors are ``http``, ``websocket``, ``mcp`` and ``command``. The causes are ``token`` (missing, wrong,
+        expired or revoked), the token's ``limits``, the ``policy`` for its roles, and the rights of the ``node``.
+        """
+        return dict(self._joined.auditor.doors.counts)
 
     def _reached(self, act: Act, target: str | int) -> tuple[str, list[int]]:
         """The name of the target, and the agents that a message to it may reach."""

@@ -23,6 +23,7 @@ from zmesh.incidents import Incident, IncidentKind
 from zmesh.interfaces import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
+from zmesh.monitoring.doors import DoorRefusals
 from zmesh.monitoring.witness import Witness
 from zmesh.planes import NodeCredentials
 from zmesh.process.threads import in_thread
@@ -100,6 +101,7 @@ class Auditor:
         # by node and request: the refusals of the policy that the entries cover
         self._refused: Counter[tuple[str, str]] = Counter()
         self._impostors: Counter[tuple[str, int]] = Counter()
+        self.doors = DoorRefusals()
         self._review_at = 0.0
         self._checkpoint_at: float | None = None  # None if nothing was written since the last one
         self._checkpointed_at = -CHECKPOINT_S
@@ -118,6 +120,7 @@ class Auditor:
         """Write the last entries, and close the log."""
         if self._log is not None:
             self.summarize()
+            self._summarize_doors(is_last=True)
             self.note(AuditEvent.NODE_STOPPED, self._runtime.node_id)
             await in_thread(self._log.close)
 
@@ -208,6 +211,7 @@ class Auditor:
             return
         self._review_at = now + REVIEW_S
         self.summarize()
+        self._summarize_doors()
         if not self._is_looking:  # on a busy machine, reading them can take longer than the interval
             self._is_looking = True
             self._runtime.tasks.spawn(self._look_at_rulings())
@@ -242,6 +246,11 @@ class Auditor:
                 rule = "an agent belongs to one node, and only that one speaks for it"
                 target = f"speak for agent {agent_id}"
                 self.note(AuditEvent.REQUEST_REFUSED, name, target, count=more, outcome="refused", rule=rule)
+
+    def _summarize_doors(self, *, is_last: bool = False) -> None:
+        for (who, what, rule, door), count in self.doors.take(self._runtime.clock(), is_last=is_last):
+            detail = door and f"over {door}"
+            self.note(AuditEvent.REQUEST_REFUSED, who, what, count=count, outcome="refused", rule=rule, detail=detail)
 
     async def _look_at_rulings(self) -> None:
         """Write an entry for each new ruling of the authority, on whichever machine it was made."""

@@ -7,9 +7,10 @@ of the machine check the file at each use, so new and revoked tokens take effect
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -71,6 +72,7 @@ class Tokens:
     def __init__(self, directory: Path) -> None:
         """``directory`` is the mesh's directory."""
         self._path = directory / "tokens.msgpack"
+        self._name = str(self._path)
         self._lock = FileLock(directory / "tokens.lock")
         self._seen: tuple[int, int, int] | None = None  # the state of the file that ``_known`` was read from
         self._known: dict[bytes, Token] = {}
@@ -81,17 +83,23 @@ class Tokens:
 
     def with_digest(self, digest: bytes, now_ms: int) -> Token | None:
         """The valid token with this SHA-256 digest, or None."""
-        with explained("read", self._path):
-            try:
-                status = self._path.stat()
-                state = status.st_ino, status.st_mtime_ns, status.st_size
-            except FileNotFoundError:
-                state = None
+        token = self.known().get(digest)
+        return token if token is not None and now_ms < token.expires_ms else None
+
+    def known(self) -> Mapping[bytes, Token]:
+        """The tokens by their digests, also expired ones. It is the same object until the file changes."""
+        try:
+            status = os.stat(self._name)  # twice as fast, and called for each message
+            state = status.st_ino, status.st_mtime_ns, status.st_size
+        except FileNotFoundError:
+            state = None
+        except OSError:
+            with explained("read", self._path):
+                raise
         if state != self._seen:
             self._known = {token.digest: token for token in self._load()}
             self._seen = state
-        token = self._known.get(digest)
-        return token if token is not None and now_ms < token.expires_ms else None
+        return self._known
 
     def all(self, now_ms: int) -> list[Token]:
         """All tokens that have not expired, the oldest first."""
