@@ -44,7 +44,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "process": frozenset({"*", "uvloop"}),
     "config.py": frozenset({"*", "msgspec"}),
     "security": frozenset({"*", "cryptography", "msgspec", "nacl", "spake2"}),
-    "discovery": frozenset({"*", "aiohttp", "dns", "ifaddr", "msgspec", "zeroconf"}),
+    "discovery": frozenset({"*", "aiohttp", "dns", "msgspec", "zeroconf"}),
     "storage": frozenset({"*", "msgspec", "sqlcipher3"}),
     "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
     "functions": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 
 from zmesh.tools.loading import loading
+from zmesh.version import __version__
 
 
 def zmesh() -> int:
     """Run ``zmesh``. Returns the exit code."""
+    if _told_version():
+        return 0
     with loading():
         from zmesh.tools.console import ExitCode
         from zmesh.tools.door import main
@@ -24,6 +28,16 @@ def zmesh() -> int:
 
 def zmesh_node() -> int:
     """Run ``zmesh-node``. Returns the exit code."""
+    if _told_version():
+        return 0
     with loading():
         from zmesh.tools.node import main
     return main()
+
+
+def _told_version() -> bool:
+    """Answer ``--version`` without loading the program. If writing fails, the program tries it, and explains."""
+    try:
+        return sys.argv[1:] == ["--version"] and os.write(1, f"zmesh-agents {__version__}\n".encode()) > 0
+    except OSError:
+        return False

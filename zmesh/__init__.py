@@ -10,10 +10,9 @@ async def main() -> None:
 zmesh.run(main())
 """
 
-import gc
-from importlib import import_module
 from typing import TYPE_CHECKING
 
+from zmesh.lazy import load as _load
 from zmesh.moved import add_former_modules
 from zmesh.version import __version__ as __version__
 
@@ -27,13 +26,7 @@ else:
         """Import the library when one of its names is first used, because ``zmesh.patterns`` does not need it."""
         if name.startswith("__") and name != "__all__":  # tools ask every module for such names
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
-        collects = gc.isenabled()
-        gc.disable()  # imports make little garbage, and looking for it takes a seventh of their time
-        try:
-            api = import_module("zmesh.api")
-        finally:
-            if collects:
-                gc.enable()
+        api = _load("zmesh.api")
         globals().update({each: getattr(api, each) for each in api.__all__}, __all__=api.__all__)
         if name not in globals():
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")

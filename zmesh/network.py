@@ -19,6 +19,7 @@ from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
 from zmesh.errors import ConfigurationError, InvitationError, NotJoined, UsageError
 from zmesh.incidents import Incident
+from zmesh.lazy import load
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.delivery_status import Receipt
@@ -98,7 +99,8 @@ class AgentNetwork:
 
     async def _start(self, addresses: Sequence[str]) -> Node:
         if (planes := self._planes) is None:
-            from zmesh.control.planes import ZmqPlanes  # not at the top: a simulated network does not need sockets
+            load("zmesh.control.planes")  # not at the top: a simulated network does not need sockets
+            from zmesh.control.planes import ZmqPlanes
 
             planes = ZmqPlanes()
         credentials = await planes.take_credentials(self.config)

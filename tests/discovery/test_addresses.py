@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-import ifaddr
 import pytest
 
 from tests.discovery.clock import run_virtually
@@ -107,8 +106,8 @@ def test_of_too_many_addresses_each_real_network_keeps_one() -> None:
 
 
 def test_a_machine_with_many_addresses_announces_no_more_than_peers_accept(monkeypatch) -> None:
-    adapters = [ifaddr.Adapter("eth0", "eth0", [ifaddr.IP(f"10.0.0.{each}", 24, "eth0") for each in range(30)])]
-    monkeypatch.setattr(ifaddr, "get_adapters", lambda: adapters)
+    found = [(f"10.0.0.{each}", "eth0") for each in range(30)]
+    monkeypatch.setattr("zmesh.discovery.addresses.list_addresses", lambda: found)
     assert len(advertised_hosts("*")) == 16
 
 

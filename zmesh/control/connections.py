@@ -378,7 +378,7 @@ class Resolver:
         if not self._slots.acquire(blocking=False):
             answer((), "too many names are being looked up")
             return
-        apart(lambda: self._look_up(host, answer))
+        apart(lambda: self._look_up(host, answer), f"zmesh-resolve-{host}")
 
     def _look_up(self, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
         try:

@@ -241,7 +241,11 @@ class OpenZmqPlanes:
             is_alone=self._credentials.is_alone,
             nearby=nearby,
             least_wait_s=self._config.effective_timings.least_wait_s,
+            delays_mdns=self._config.mdns and self._may_be_brief() and bool(self._credentials.neighbours()),
         )
+
+    def _may_be_brief(self) -> bool:
+        return self._config.client or self._config.node_id is None
 
     def problems(self) -> list[Incident]:
         return [*self.control.problems(), *self._carrier_incidents.problems()]

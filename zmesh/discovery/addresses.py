@@ -21,13 +21,13 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, TypeVar
 
-import ifaddr
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from zmesh.config import parse_peer_address
 from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import MAX_HOSTS
+from zmesh.discovery.interfaces import list_addresses
 from zmesh.errors import ConfigurationError
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import look_up
@@ -159,16 +159,9 @@ def _is_connected(interface: str) -> bool:
 def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
     """The name of each address's interface."""
     addresses = {}
-    for adapter in ifaddr.get_adapters():
-        if are_connected and not _is_connected(adapter.name):
-            continue
-        for ip in adapter.ips:
-            if isinstance(ip.ip, str):
-                addresses[ip.ip] = adapter.name
-            else:
-                host = ip.ip[0]
-                zone = f"%{adapter.name}" if ipaddress.ip_address(host).is_link_local else ""
-                addresses[host + zone] = adapter.name
+    for host, name in list_addresses():
+        if not are_connected or _is_connected(name):
+            addresses[f"{host}%{name}" if ":" in host and ipaddress.ip_address(host).is_link_local else host] = name
     return addresses
 
 

@@ -50,6 +50,9 @@ class DiscoveryMethod(Protocol):
 AT_ONCE: Final = 8  # nodes that are dialled together
 SETTLE_S: Final = 2.0  # how long the nodes that have answered need to introduce the others
 REVIEW_S: Final = 15.0  # between two searches for listed nodes that are not members, as after a long partition
+# A node of the same machine names all members at once. A program that has ended by this time saves the start of mDNS,
+# and the quarter of a second that its goodbye takes.
+MDNS_DELAY_S: Final = 0.5
 
 
 class Candidates:
@@ -133,10 +136,11 @@ class Discovery:
         is_alone: Callable[[], bool],
         nearby: Callable[[Announcement], None],
         least_wait_s: float = 0.0,
+        delays_mdns: bool = False,
     ) -> None:
         """``own`` is this node's announcement. With ``registers``, it is entered into the catalogs among ``discover``.
 
-        ``members`` returns the addresses of the other members.
+        ``members`` returns the addresses of the other members. ``delays_mdns`` starts mDNS after ``MDNS_DELAY_S``.
         """
         self._own = own
         self._listen_host, self._advertise = listen_host, tuple(advertise)
@@ -152,7 +156,8 @@ class Discovery:
             gone=self._candidates.remove,
             failed=lambda reason: self._failed("bootstrap", reason),
         )
-        self._mdns = self._make_mdns() if mdns else None
+        self._mdns = self._make_mdns() if mdns and not delays_mdns else None
+        self._is_mdns_delayed = mdns and delays_mdns
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
 
     def _failed(self, way: str, reason: str) -> None:
@@ -219,8 +224,17 @@ class Discovery:
             await method.start()
         if self._mdns is not None:
             await self._mdns.start()
+        elif self._is_mdns_delayed:
+            self._tasks.spawn(self._start_mdns_later(), "start of mDNS")
         self._tasks.keep("watch of the interfaces", self._watch_interfaces)
         self._tasks.keep("dialling of found nodes", self._candidates.dial_strangers)
+
+    async def _start_mdns_later(self) -> None:
+        await asyncio.sleep(MDNS_DELAY_S)
+        self._mdns = self._make_mdns()
+        if self._own.door:
+            await self._mdns.update_pairing_port(self._own.door)
+        await self._mdns.start()
 
     async def stop(self) -> None:
         await self._tasks.close()
@@ -247,8 +261,9 @@ class Discovery:
             await self._mdns.update_pairing_port(port)
 
     def states(self) -> dict[str, str]:
+        without_mdns = "starts in a moment" if self._is_mdns_delayed else "switched off"
         return {
-            "mdns": self._mdns.state if self._mdns is not None else "switched off",
+            "mdns": self._mdns.state if self._mdns is not None else without_mdns,
             "bootstrap": self._bootstrap.state,
             **{name: method.state for name, method in self._methods.items()},
         }

@@ -16,7 +16,7 @@ def keep_freed_memory() -> None:
     Freeing one large block raises glibc's thresholds (mallopt(3), "dynamic mmap threshold"). Receiving a message of 64
     KiB then takes 112 us of CPU time instead of 128.
     """
-    bytearray(KEPT_BYTES)
+    bytes(KEPT_BYTES)  # by calloc, which touches no page
 
 
 def return_freed_memory() -> float:

@@ -36,7 +36,7 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) 
     return await result
 
 
-def apart(work: Callable[[], T]) -> Future[T]:
+def apart(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
     """Start work on a daemon thread. If there can be no new thread, it is done when this returns."""
     result: Future[T] = Future()
 
@@ -48,7 +48,7 @@ def apart(work: Callable[[], T]) -> Future[T]:
                 result.set_exception(error)
 
     try:
-        threading.Thread(target=run, name="zmesh-work", daemon=True).start()
+        threading.Thread(target=run, name=name, daemon=True).start()
     except RuntimeError:
         run()
     return result

@@ -904,8 +904,10 @@ class NodeIssuer:
             if first in own:  # the node is running; otherwise another machine has the name
                 # Earlier versions numbered further nodes like machines. The files of those nodes are found by these
                 # names.
-                yield from (name for name in names if name in own)
+                if len(own) > 1:  # trying all numbers takes milliseconds
+                    yield from (name for name in names if name in own)
                 yield from _names_below(first)
+                return
 
     def _enrolled_names(self, now_ms: int) -> list[str]:
         """The names of this machine with a valid certificate, or all its names if none has one."""

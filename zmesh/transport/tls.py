@@ -422,8 +422,8 @@ def tls_socket(data_socket: zmq.Socket[bytes], base_port: int) -> socket.socket 
     host = str(data_socket.getsockopt(zmq.LAST_ENDPOINT), "ascii").partition("//")[2].rpartition(":")[0].strip("[]")  # type: ignore[arg-type]  # bytes
     for port in reversed(range(base_port + PORTS_PER_NODE + 1, min(base_port + BLOCK_STEP, 65_536))):
         try:
-            family, _, _, _, place = socket.getaddrinfo(
-                host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+            family, _, _, _, place = socket.getaddrinfo(  # bytes, because text would load the codec for names
+                host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )[0]
             is_dual = host == "::" and socket.has_dualstack_ipv6()
             listener = socket.create_server(place, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)

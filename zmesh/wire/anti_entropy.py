@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 from zmesh.core.anti_entropy import Message
 from zmesh.core.crdt import MAX_REPLICA_CHARS, MAX_SUM, Context, Item
 from zmesh.errors import ProtocolViolation
+from zmesh.wire.decoders import LateDecoder
 
 __all__ = [
     "decode_anti_entropy",
@@ -54,9 +55,9 @@ def _decode_context(_: type, value: object) -> Context:
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_encode_context).encode
-_message = msgspec.msgpack.Decoder(Message, dec_hook=_decode_context)
-_items = msgspec.msgpack.Decoder(tuple[Item, ...])
-_context = msgspec.msgpack.Decoder(tuple[Context, _Count], dec_hook=_decode_context)
+_message = LateDecoder(Message, dec_hook=_decode_context)
+_items = LateDecoder(tuple[Item, ...])
+_context = LateDecoder(tuple[Context, _Count], dec_hook=_decode_context)
 
 
 def encode_anti_entropy(message: Message) -> bytes:
@@ -92,7 +93,7 @@ def decode_context(data: bytes) -> tuple[Context, int]:
     return context, last_counter
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[Any], data: bytes) -> Any:
+def _decode(decoder: LateDecoder[Any], data: bytes) -> Any:
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

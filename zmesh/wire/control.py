@@ -40,6 +40,7 @@ from zmesh.core.plumtree import (
 )
 from zmesh.errors import ConfigurationError, MessageTooLarge, ProtocolViolation
 from zmesh.wire.data import TopicFrame, decode_topic_frame
+from zmesh.wire.decoders import LateDecoder
 from zmesh.wire.limits import MAX_NUMBER
 
 RECORD_VERSION: Final = 1
@@ -211,7 +212,7 @@ class _Gossip(Struct, array_like=True, frozen=True, tag=0):
     published: bytes
 
 
-_tree_decoder = msgspec.msgpack.Decoder(_Gossip | Positions | Graft | Prune | Gone | LeaveTree)
+_tree_decoder = LateDecoder(_Gossip | Positions | Graft | Prune | Gone | LeaveTree)
 
 
 def encode_tree(message: TreeMessage | LeaveTree) -> bytes:

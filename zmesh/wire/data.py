@@ -15,6 +15,7 @@ from msgspec import Meta
 
 from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.model import is_number
+from zmesh.wire.decoders import LateDecoder
 from zmesh.wire.limits import (
     MAX_NUMBER,
     MAX_PROGRESS_CHARS,
@@ -215,11 +216,11 @@ class _Failure(msgspec.Struct, array_like=True):
 
 encode = msgspec.msgpack.Encoder().encode
 _frame_decoder = msgspec.msgpack.Decoder(ReceivedFrame)
-_topic_decoder = msgspec.msgpack.Decoder(_ReceivedTopicFrame)
-_terms_decoder = msgspec.msgpack.Decoder(_ReceivedTopicFrameWithTerms)
+_topic_decoder = LateDecoder(_ReceivedTopicFrame)
+_terms_decoder = LateDecoder(_ReceivedTopicFrameWithTerms)
 _TERMS_HEADER: Final = 0x90 + len(TopicFrameWithTerms.__struct_fields__)  # of an array with terms
-_version_decoder = msgspec.msgpack.Decoder(_Versioned)
-_failure_decoder = msgspec.msgpack.Decoder(_Failure)
+_version_decoder = LateDecoder(_Versioned)
+_failure_decoder = LateDecoder(_Failure)
 _AGED_HEADER: Final = bytes([0x90 + len(Frame.__struct_fields__) + 1])  # an array with one more element
 
 
@@ -599,7 +600,7 @@ NodeNote = (
 )
 
 
-_decoder = msgspec.msgpack.Decoder(NodeNote)
+_decoder = LateDecoder(NodeNote)
 
 
 def encode_node_note(note: NodeNote) -> bytes:
@@ -747,8 +748,8 @@ class PostNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     released: Annotated[list[StreamNote], Meta(max_length=MAX_POSTED)] = []
 
 
-_post_decoder = msgspec.msgpack.Decoder(_ReceivedPost)
-_note_decoder = msgspec.msgpack.Decoder(PostNote)
+_post_decoder = LateDecoder(_ReceivedPost)
+_note_decoder = LateDecoder(PostNote)
 
 
 def encode_post(post: Post | PostNote) -> bytes:
@@ -800,7 +801,7 @@ class RetainedPage(msgspec.Struct, array_like=True, gc=False):
     records: list[RetainedRecord]
 
 
-_retained_decoder = msgspec.msgpack.Decoder(RetainedPage)
+_retained_decoder = LateDecoder(RetainedPage)
 
 
 def encode_retained(topic: bytes, page: RetainedPage) -> bytes:
@@ -843,9 +844,9 @@ class _Watch(msgspec.Struct, array_like=True, frozen=True):
     interval_ms: Annotated[int, Meta(ge=1, le=MAX_TTL_MS)]
 
 
-_credit_decoder = msgspec.msgpack.Decoder(Credit)
-_progress_decoder = msgspec.msgpack.Decoder(Progress)
-_watch_decoder = msgspec.msgpack.Decoder(_Watch)
+_credit_decoder = LateDecoder(Credit)
+_progress_decoder = LateDecoder(Progress)
+_watch_decoder = LateDecoder(_Watch)
 
 
 def encode_credit(items: int, size: int) -> bytes:

@@ -35,11 +35,12 @@ from zmesh.core.strong import (
     Txn,
 )
 from zmesh.errors import MessageTooLarge, ProtocolViolation, UsageError
+from zmesh.wire.decoders import LateDecoder
 
 T = TypeVar("T")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_raft: Final = msgspec.msgpack.Decoder(RaftMessage).decode
+_raft_decoder: Final = LateDecoder(RaftMessage)
 
 
 def encode_raft(message: RaftMessage) -> bytes:
@@ -49,7 +50,7 @@ def encode_raft(message: RaftMessage) -> bytes:
 def decode_raft(data: bytes) -> RaftMessage:
     """Decode a message between the members of the group. Raises ``ProtocolViolation``."""
     try:
-        message: RaftMessage = _decode_raft(data)
+        message: RaftMessage = _raft_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_raft", str(error)) from None
     if isinstance(message, Append):
@@ -58,8 +59,8 @@ def decode_raft(data: bytes) -> RaftMessage:
 
 
 _SHORT_ARRAY: Final = 0x90  # MessagePack's head of an array of up to 15 elements, plus their number
-_decode_elements: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_decode_histories: Final = msgspec.msgpack.Decoder(HistoryTable).decode
+_elements_decoder: Final = LateDecoder(list[msgspec.Raw])
+_histories_decoder: Final = LateDecoder(HistoryTable)
 
 
 def with_histories(data: bytes, table: Mapping[str, History]) -> bytes:
@@ -73,8 +74,8 @@ def histories_in(data: bytes, message: RaftMessage) -> dict[str, History] | None
     if data[0] == _SHORT_ARRAY + known:
         return None
     try:
-        elements = _decode_elements(data)
-        return _decode_histories(elements[known]) if len(elements) > known else None
+        elements = _elements_decoder.decode(data)
+        return _histories_decoder.decode(elements[known]) if len(elements) > known else None
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_raft", str(error)) from None
 
@@ -99,7 +100,7 @@ def _check_entries(message: Append) -> None:
 
 COMMAND_BYTES: Final = 1024 * 1024  # one entry of the log
 
-_decode_command: Final = msgspec.msgpack.Decoder(Command).decode
+_command_decoder: Final = LateDecoder(Command)
 
 
 def encode_command(command: Command) -> bytes:
@@ -118,7 +119,7 @@ def decode_command(data: bytes) -> Command:
     if len(data) > COMMAND_BYTES:
         raise ProtocolViolation("malformed_strong", f"{len(data)} bytes, {COMMAND_BYTES} at most are allowed")
     try:
-        command = _decode_command(data)
+        command = _command_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_strong", str(error)) from None
     inner = command.command if isinstance(command, SessionCommand) else command
@@ -344,9 +345,9 @@ StrongMessage = (
     | StrongRefused
 )
 
-_decode_strong: Final = msgspec.msgpack.Decoder(StrongMessage).decode
-_decode_result: Final = msgspec.msgpack.Decoder(Result).decode
-_decode_piece: Final = msgspec.msgpack.Decoder(Piece).decode
+_strong_decoder: Final = LateDecoder(StrongMessage)
+_result_decoder: Final = LateDecoder(Result)
+_piece_decoder: Final = LateDecoder(Piece)
 
 
 def encode_strong(message: StrongMessage) -> bytes:
@@ -355,7 +356,7 @@ def encode_strong(message: StrongMessage) -> bytes:
 
 def decode_strong(data: bytes) -> StrongMessage:
     """Decode a message between a node and the group. Raises only ``ProtocolViolation``."""
-    return _decoded(_decode_strong, data)
+    return _decoded(_strong_decoder.decode, data)
 
 
 def encode_result(result: Result) -> bytes:
@@ -365,7 +366,7 @@ def encode_result(result: Result) -> bytes:
 
 def decode_result(data: bytes) -> Result:
     """Decode the result of a command. Raises only ``ProtocolViolation``."""
-    return _decoded(_decode_result, data)
+    return _decoded(_result_decoder.decode, data)
 
 
 def encode_piece(piece: Piece) -> bytes:
@@ -375,7 +376,7 @@ def encode_piece(piece: Piece) -> bytes:
 
 def decode_piece(data: bytes) -> Piece:
     """Decode a piece of a snapshot. Raises only ``ProtocolViolation``."""
-    return _decoded(_decode_piece, data)
+    return _decoded(_piece_decoder.decode, data)
 
 
 def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
