@@ -14,6 +14,9 @@ ARRAY_BYTES: Final = 1  # the MessagePack extension type of an array's bytes
 # Booleans, numbers, times and texts of fixed size. Never objects: their bytes are pointers.
 _DTYPE: Final = re.compile(r"[<>|][biufcmMSU][0-9]{1,9}(\[\w{1,12}\])?")
 _FIELDS: Final = frozenset({"dtype", "shape", "data"})
+# What lists may hold, by the kind of the dtype. JSON has null for NaN.
+_NUMBERS: Final[set[type]] = {int, float, type(None)}
+_ITEMS: Final[dict[str, set[type]]] = {"b": {bool}, "i": {int}, "u": {int}}
 
 
 class ArrayBytes:
@@ -85,15 +88,14 @@ def _from_lists(lists: list[Any], wanted: Any) -> Any:
     came = set(map(type, found.reshape(-1)))
     if list in came:
         raise ValueError(f"Expected an array of {name}, got rows of different shapes")
-    numbers = {bool} if came == {bool} else {int} if came == {int} else {int, float, type(None)}  # JSON's NaN is null
-    dtype: Any = numpy.dtype(float if float in numbers else next(iter(numbers)))
+    dtype: Any = numpy.dtype(bool if came == {bool} else int if came == {int} else float)
     if wanted in numpy.sctypeDict.values():
         dtype = numpy.dtype(wanted)
     elif wanted is not None:  # such as numpy.floating
         dtype = next(
             (numpy.dtype(each) for each in (dtype, "f8", "i8", "u8", "c16") if numpy.issubdtype(each, wanted)), dtype
         )
-    allowed = {"b": {bool}, "i": {int}, "u": {int}}.get(dtype.kind, {int, float, type(None)})
+    allowed = _ITEMS.get(dtype.kind, _NUMBERS)
     if wrong := sorted(each.__name__ for each in came - allowed):
         raise ValueError(f"Expected an array of {name}, got one with a `{wrong[0]}`")
     try:

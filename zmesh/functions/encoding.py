@@ -1,4 +1,4 @@
-"""Typed values as MessagePack or JSON, and their JSON schemas.
+"""Typed values as MessagePack or JSON.
 
 msgspec does the work. Hooks add pydantic's models and numpy's arrays, if the program has imported those libraries.
 Nothing is pickled: the receiver's annotations alone decide which classes are made.
@@ -216,7 +216,7 @@ def _typed(kind: Any, value: Any, *, as_json: bool = False) -> Any:
         return _with_arrays(value)
     if isinstance(kind, type) and issubclass(kind, PurePath):
         return kind(msgspec.convert(value, str))
-    adapter = _adapter(kind)
+    adapter = adapter_of(kind)
     try:
         if as_json:
             return adapter.validate_json(_write_json(value))
@@ -320,15 +320,21 @@ def readable(kind: Any) -> Any:
             msgspec.json.Decoder(kind)
             _check_classes(msgspec.inspect.type_info(kind), set())
             return kind
-        problem = "pydantic refuses it"
+        refusal: Exception = TypeError("only pydantic can check its limits")
     except (TypeError, NameError, ValueError) as error:
-        problem = str(error)
+        refusal = error
     if pydantic := sys.modules.get("pydantic"):
         with suppress(pydantic.PydanticUserError, NameError):
             stand_in = _ForPydantic("Value", (), {"kind": kind})
-            _adapter(stand_in).json_schema()
+            adapter = adapter_of(stand_in)
+            if isinstance(refusal, _UnknownClass):  # pydantic also checks what cannot travel, such as functions
+                adapter.json_schema()
             return stand_in
-    raise Mismatch("", problem)
+    raise Mismatch("", str(refusal))
+
+
+class _UnknownClass(TypeError):
+    pass
 
 
 def _check_classes(info: Any, seen: set[int]) -> None:
@@ -337,7 +343,7 @@ def _check_classes(info: Any, seen: set[int]) -> None:
         kind = typing.get_origin(info.cls) or info.cls
         is_path = isinstance(kind, type) and issubclass(kind, PurePath)
         if not (kind is object or is_path or is_array_type(kind) or _is_model(kind)):
-            raise TypeError(f"a `{name_of(kind)}` cannot be sent: {_WHAT_TRAVELS}")
+            raise _UnknownClass(f"a `{name_of(kind)}` cannot be sent: {_WHAT_TRAVELS}")
     seen.add(id(info))
     for part in _parts(info):
         if id(part) not in seen:
@@ -358,7 +364,7 @@ def _is_model(kind: object) -> bool:
 
 
 @lru_cache(CACHED_TYPES)
-def _adapter(kind: Any) -> Any:
+def adapter_of(kind: Any) -> Any:
     return sys.modules["pydantic"].TypeAdapter(kind.kind if isinstance(kind, _ForPydantic) else kind)
 
 
@@ -367,59 +373,3 @@ def _by_name() -> dict[str, bool]:
     """Between Python programs, fields have their own names: a field may have two different aliases."""
     version = tuple(map(int, re.findall(r"\d+", sys.modules["pydantic"].VERSION)[:2]))
     return {"by_name": True} if version >= (2, 11) else {}
-
-
-def schema_of(kind: Any, *, is_result: bool = False) -> dict[str, Any]:
-    """The JSON schema of a type that ``readable`` has returned. It has no ``$ref``, which many MCP clients reject."""
-    try:
-        (root,), named = msgspec.json.schema_components([kind], schema_hook=partial(_schema, is_result=is_result))
-    except TypeError:  # it exists only in MessagePack, as ``Ext`` does
-        return {}
-    return typing.cast("dict[str, Any]", _inlined(root, named))
-
-
-def _schema(kind: Any, *, is_result: bool) -> dict[str, Any]:
-    if kind is object:
-        return {"description": "any value"}
-    if is_array_type(kind):
-        return {"type": "array", "items": {}, "description": "an array of numbers, as nested lists"}
-    if issubclass(kind, PurePath):
-        return {"type": "string", "format": "path"}
-    try:
-        schema = _adapter(kind).json_schema(mode="serialization" if is_result else "validation")
-    except sys.modules["pydantic"].PydanticUserError:  # a model with an array
-        return {"type": "object", "title": kind.__name__}
-    return _inlined(schema, schema.pop("$defs", {})) or {"description": "any value"}
-
-
-_WITH_SCHEMAS: Final = (
-    "items",
-    "additionalProperties",
-    "propertyNames",
-    "anyOf",
-    "oneOf",
-    "allOf",
-    "prefixItems",
-    "not",
-)
-_WITH_NAMED_SCHEMAS: Final = ("properties", "patternProperties")
-_LEFT_OUT: Final = ("$ref", "discriminator", "uniqueItems")  # one refers to others; a set takes an item twice
-
-
-def _inlined(schema: Any, named: dict[str, Any], within: tuple[str, ...] = ()) -> Any:
-    """A type that contains itself is described once, and accepts anything of its kind below that."""
-    if isinstance(schema, list):
-        return [_inlined(each, named, within) for each in schema]
-    if not isinstance(schema, dict):
-        return schema
-    flat = {key: value for key, value in schema.items() if key not in _LEFT_OUT}
-    flat |= {key: _inlined(flat[key], named, within) for key in _WITH_SCHEMAS if key in flat}
-    for key in _WITH_NAMED_SCHEMAS:
-        if key in flat:
-            flat[key] = {name: _inlined(each, named, within) for name, each in flat[key].items()}
-    if "$ref" not in schema:
-        return flat
-    name = schema["$ref"].rpartition("/")[2]
-    if name in within:
-        return {key: named[name][key] for key in ("title", "type") if key in named[name]} | flat
-    return _inlined(named[name], named, (*within, name)) | flat

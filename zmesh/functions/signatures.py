@@ -23,9 +23,9 @@ from zmesh.functions.encoding import (
     is_json,
     name_of,
     readable,
-    schema_of,
     write,
 )
+from zmesh.functions.schemas import schema_of
 
 _ASYNC_STREAMS: Final = (collections.abc.AsyncIterator, collections.abc.AsyncGenerator, collections.abc.AsyncIterable)
 _STREAMS: Final = (*_ASYNC_STREAMS, collections.abc.Iterator, collections.abc.Generator, collections.abc.Iterable)
@@ -40,6 +40,7 @@ class FunctionInfo(msgspec.Struct, kw_only=True, frozen=True):
     stream: bool = False  # whether it yields items
     arguments: dict[str, Any] = {}  # the JSON schema of its arguments: an object with a property for each
     result: dict[str, Any] = {}  # the JSON schema of its result, or of each item
+    raises: tuple[str, ...] = ()  # the names of the errors that it declares
     nodes: tuple[str, ...] = ()  # the nodes that serve it
 
 
@@ -99,7 +100,7 @@ class Signature:
 
     def _type_of(self, parameter: inspect.Parameter, hint: Any) -> Any:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-            stars = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(parameter.kind, "")
+            stars = str(parameter).partition(parameter.name)[0]
             remedy = "take a list or a dict instead" if stars else "remove the / after it"
             raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by its name: {remedy}")
         if _is_context(hint):
