@@ -21,7 +21,7 @@ import msgspec
 import zmesh
 from zmesh.config import CLIENT_SETTINGS, LISTEN, NAME_FORM, NetworkConfig
 from zmesh.errors import UsageError
-from zmesh.gateway.assistant import AllRights, Assistant, group_to_hear
+from zmesh.gateway.assistant import Assistant, group_to_hear
 from zmesh.gateway.mcp import Message, Notify, RpcError, read, respond
 from zmesh.tools.console import ExitCode, Report, discard_output, run_program
 from zmesh.tools.options import Argument, ClientChoice, Parser, add_flags, choose, disk_command, local_addresses
@@ -90,7 +90,7 @@ async def _serve_until_stopped(choice: ClientChoice, name: str, groups: Sequence
 
 
 async def _serve(choice: ClientChoice, name: str, groups: Sequence[str]) -> None:
-    assistant = Assistant(name, AllRights())
+    assistant = Assistant(name)
     serving = assistant.tasks.spawn(_serve_standard_streams(assistant), "the assistant's standard streams")
     try:
         config = await asyncio.to_thread(_config, choice, name)
@@ -108,7 +108,7 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
         async with zmesh.AgentNetwork(config) as network:
             await network.wait_for_news()  # otherwise the first look would show no other nodes
             await assistant.enter(network)
-            await assistant.hear(groups)
+            await assistant.hear(groups, may_wait=True)
             await asyncio.Event().wait()
     except Exception as error:  # noqa: BLE001  # whatever it is, the assistant is told
         assistant.fail(error)

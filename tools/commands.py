@@ -18,6 +18,7 @@ import msgspec
 
 from zmesh.config import NetworkConfig
 from zmesh.errors import UnknownAgent
+from zmesh.gateway.rights import Door, Rights
 from zmesh.model import (
     AgentNode,
     Capability,
@@ -57,6 +58,7 @@ class CommandContext:
     ) -> None:
         """``is_shell`` means that a running node executes a command typed in a shell, not at its own prompt."""
         self.network = network
+        self.rights = Rights(network, Door.COMMAND)
         self.timeout_s = timeout_s  # how long to wait for other nodes
         self.show = show  # prints reports before the command has a result
         self.stop = stop

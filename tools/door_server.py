@@ -18,6 +18,7 @@ import msgspec
 
 from zmesh.config import CLIENT_SETTINGS, LISTEN, user_path
 from zmesh.errors import NetworkError
+from zmesh.gateway.rights import Permit
 from zmesh.tools.audit import noted_beside_loop
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.commands import CommandContext
@@ -151,8 +152,9 @@ class _Door:
             if found is not None:
                 return await _print(caller, choice, _listed(found))
             context = CommandContext(self._network, choice.timeout, caller.show, agent=self._agent, is_shell=True)
-            async with contextlib.aclosing(run(context, **arguments)) as reports:
-                return await caller.unless_gone(_print(caller, choice, reports))
+            with Permit(context.rights):
+                async with contextlib.aclosing(run(context, **arguments)) as reports:
+                    return await caller.unless_gone(_print(caller, choice, reports))
 
     async def _find_on_disk(
         self, command: Command, choice: ClientChoice, arguments: Mapping[str, Any]

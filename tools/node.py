@@ -28,6 +28,7 @@ import zmesh.security
 import zmesh.tools.policy  # imported for its commands
 from zmesh.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, user_path
 from zmesh.errors import ConfigurationError, InvitationError, NetworkError, UsageError
+from zmesh.gateway.rights import Permit
 from zmesh.model import AgentMessage, MeshStatus, now_ms
 from zmesh.process.tasks import is_cancelled
 from zmesh.tools.commands import CommandContext, free_agent_id
@@ -430,8 +431,9 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
         if command.run is None or command.is_endless:
             advice = f"run 'zmesh {command.name}' in a shell"
             raise UsageError(f"{command.name!r} would block this prompt: {advice}")
-        async with contextlib.aclosing(command.run(context, **arguments)) as reports:
-            found = [report async for report in reports]
+        with Permit(context.rights):
+            async with contextlib.aclosing(command.run(context, **arguments)) as reports:
+                found = [report async for report in reports]
     except NetworkError as error:
         typed = line.encode(errors="surrogateescape").decode(errors="backslashreplace")
         return Report("error", [f"! {error}"], {"command": typed, "error": type(error).__name__, "text": str(error)})

@@ -9,6 +9,7 @@ from typing import Any
 
 from zmesh.errors import UsageError
 from zmesh.gateway.nesting import for_json
+from zmesh.gateway.state import OutsiderState
 from zmesh.model import (
     DistributedState,
     payload_fields,
@@ -46,12 +47,16 @@ PREFIX = Argument("prefix", "only keys that begin with this", "PREFIX", options=
 STRONG = Argument("--strong", "use the strong store, which all nodes agree on", options=SWITCH | {"dest": "is_strong"})
 
 
+def _shared(context: CommandContext) -> OutsiderState:
+    return OutsiderState(context.rights, context.timeout_s)
+
+
 @network_command("state get", "print what a key holds; bytes go to a pipe or file as they are", KEY, STRONG)
 async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
-    state = context.network.state
+    state = _shared(context)
     if is_strong:
-        value = await state.strong(key, timeout_s=context.timeout_s).get()
-        found: dict[str, Any] = {} if value is None else {"strong": value}
+        item = await state.get_strong(key)
+        found: dict[str, Any] = {} if item is None else {"strong": item[0]}
     else:
         found = await state.contents(key)
     if not found:
@@ -73,16 +78,14 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     STRONG,
 )
 async def put(context: CommandContext, key: str, payload: bytes, ttl: float | None, is_strong: bool) -> Reports:
-    state = context.network.state
     if is_strong:
-        revision = await state.strong(key, timeout_s=context.timeout_s).put(payload, ttl_s=ttl)
-        yield Report("written", [f"written, as revision {revision}"], {"key": key, "revision": revision})
+        revision = (await _shared(context).put_strong(key, payload, ttl_s=ttl)).version
+        line = f"written, as revision {revision}" if revision else "written"
+        yield Report("written", [line], {"key": key, "revision": revision})
         return
-    there = await state.siblings(key) if state.may_read(key) else None  # some nodes may write but not read
-    written = await state.put(key, payload, seen=there, ttl_s=ttl)
-    await state.flushed()
-    replaced = [payload_text(each.data) for each in there or ()]
-    lines = [f"written, as version {written.version}"]
+    written = await _shared(context).replace(key, payload, ttl_s=ttl)
+    replaced = [payload_text(each) for each in written.replaced]
+    lines = [f"written, as version {written.version}" if written.version else "written"]
     if len(replaced) > 1:  # the user may not know that there were several
         lines.append(f"in place of {len(replaced)} values that were written at the same time: {', '.join(replaced)}")
     fields = {"key": key, "version": written.version, "replicas": written.replicas, "replaced": replaced}
@@ -91,25 +94,14 @@ async def put(context: CommandContext, key: str, payload: bytes, ttl: float | No
 
 @network_command("state delete", "remove a key", KEY, STRONG)
 async def delete(context: CommandContext, key: str, is_strong: bool) -> Reports:
-    state = context.network.state
-    if is_strong:
-        was_there = await state.strong(key, timeout_s=context.timeout_s).delete()
-    else:
-        was_there = not state.may_read(key) or bool(await state.contents(key))
-        await state.delete(key)
-        await state.flushed()
+    state = _shared(context)
+    was_there = await (state.delete_strong(key) if is_strong else state.delete(key))
     yield Report("deleted", ["deleted" if was_there else "nothing was there"], {"key": key, "was_there": was_there})
 
 
 @network_command("state list", "list keys with their kinds and values", PREFIX, STRONG)
 async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Reports:
-    state, found = context.network.state, list[tuple[str, str, Any]]()
-    if is_strong:
-        values = await state.strong_items(prefix, timeout_s=context.timeout_s)
-        found = [(key, "strong", value) for key, value in values.items()]
-    else:
-        for key in await state.keys(prefix):
-            found += [(key, kind, value) for kind, value in (await state.contents(key)).items()]
+    found = await _shared(context).items(prefix, is_strong=is_strong)
     for report in in_rows(
         "value", found, lambda each: [each[0], each[1], _value_text(each[2])], lambda each: _value_fields(*each)
     ):
@@ -140,22 +132,21 @@ async def watch(context: CommandContext, prefix: str, count: int | None, is_stro
 
 async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple[str, str, Any], None]:
     """Yield key, kind and value. The kind is empty for a key that has no value any more."""
-    state, told = context.network.state, set[str]()  # the first keys may include some that were just deleted
-    async for key in state.watch(prefix):
-        found = await state.contents(key)
-        for kind, value in found.items() or ([("", None)] if key in told else []):
-            told.add(key)
-            yield key, kind, value
+    async with contextlib.aclosing(_shared(context).watch(prefix)) as changes:
+        async for key, contents in changes:
+            for kind, value in contents.items() or [("", None)]:
+                yield key, kind, value
 
 
 async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[tuple[str, str, Any], None]:
-    async for value in context.network.state.strong(key, timeout_s=context.timeout_s).watch():
-        yield key, "" if value is None else "strong", value
+    async with contextlib.aclosing(_shared(context).watch_strong(key)) as values:
+        async for value in values:
+            yield key, "" if value is None else "strong", value
 
 
 @network_command("state siblings", "print all values of a key that were written at the same time, the latest last", KEY)
 async def siblings(context: CommandContext, key: str) -> Reports:
-    found = await context.network.state.siblings(key)
+    found = await _shared(context).siblings(key)
     if not found:
         raise NoSuchKey(f"there is no versioned value under {key!r} ('zmesh state list' has all keys)")
     for report in in_rows("sibling", found, _sibling_row, _sibling_fields):
@@ -178,12 +169,6 @@ def _sibling_fields(state: DistributedState) -> dict[str, object]:
     Argument("--add", "add a whole number first", "N", parse_as(int, "a whole number"), {"default": 0}),
 )
 async def counter(context: CommandContext, key: str, add: int) -> Reports:
-    state, shared = context.network.state, context.network.state.counter(key)
-    if add:
-        await shared.add(add)
-        await state.flushed()
-        if not state.may_read(key):
-            yield Report("counter", ["added; this node may not read the sum"], {"key": key, "value": None})
-            return
-    value = await shared.value()
-    yield Report("counter", [str(value)], {"key": key, "value": value})
+    value = await (_shared(context).add(key, add) if add else _shared(context).count(key))
+    line = "added; this node may not read the sum" if value is None else str(value)
+    yield Report("counter", [line], {"key": key, "value": value})

@@ -28,10 +28,10 @@ from zmesh.gateway.assistant import (
     MOST_PUBLISHED,
     MOST_WAIT_S,
     PATIENT_S,
-    AllRights,
     Assistant,
 )
 from zmesh.gateway.mcp import CAPABILITIES, CURRENT, MOST_BATCHED, SUPPORTED, VERSION
+from zmesh.gateway.rights import Door, Rights
 from zmesh.tools.assistant import Requests
 
 ACCEPT = {"Accept": "application/json, text/event-stream"}
@@ -542,7 +542,7 @@ async def test_a_batch_is_answered_in_the_versions_that_have_batches(desk):
     assert await exchange(desk, BATCH[1:2]) == (202, None)
     assert (await exchange(desk, BATCH, "2025-06-18"))[0] == 400
     assert (await exchange(desk, BATCH[:1] * (MOST_BATCHED + 1)))[0] == 400
-    bob, written = Assistant("bob", AllRights()), []
+    bob, written = Assistant("bob"), []
     await bob.enter(desk.network)
     requests = Requests(bob, written.append)
     requests.receive(json.dumps(BATCH).encode())
@@ -569,12 +569,12 @@ async def test_a_tool_continues_the_trace_that_its_request_names(desk):
 
 @at_desk
 async def test_a_tool_that_fails_unexpectedly_is_answered_and_reported(desk):
-    class BrokenRights(AllRights):
+    class BrokenRights(Rights):
         def check(self, act, target):
             raise asyncio.CancelledError
 
-    bob, written = Assistant("bob", BrokenRights()), []
-    await bob.enter(desk.network)
+    bob, written = Assistant("bob"), []
+    await bob.enter(desk.network, BrokenRights(desk.network, Door.MCP))
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     requests = Requests(bob, written.append)
     requests.receive(call_of("get", key="door"))

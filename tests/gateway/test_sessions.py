@@ -55,18 +55,22 @@ async def test_tokens_are_checked_renewed_and_revoked(desk):
 
 
 @at_desk
-async def test_the_agent_of_a_revoked_token_stays_until_its_last_session_has_ended(desk):
-    anna = desk.token("anna")
-    clients = [await Client(desk).begin(token=anna) for _ in range(2)]
-    for client in clients:
-        await client.ask("token", token=desk.token())
-    desk.revoke("anna")
-    for client in clients:
+async def test_a_client_with_a_new_token_sends_under_its_name_and_earlier_requests_go_on(desk):
+    async def name(message):
+        await asyncio.sleep(int(message.payload))
+        return desk.network.registry.agent(message.from_agent).metadata["token"].encode()
+
+    await desk.network.register_agent(8, handler=name)
+    for hello, new in (({}, "bert"), ({"agent": True}, "cleo")):
+        client = await Client(desk).begin(token=desk.token("anna"), **hello)
+        await client.send(op="request", id=100, to="8", text="25", timeout_s=60)
+        await client.ask("token", token=desk.token(new))
+        desk.revoke("anna")
+        assert (await client.ask("request", to="8", text="0"))["text"] == new
+        await asyncio.sleep(25)
+        assert (await client.next())["op"] == "answer"
         await asyncio.sleep(VALID_S + MOMENT_S)
-        assert (await client.ask("request", to="shout", text="a"))["text"] == "A"
-        await client.socket.close()
-    await asyncio.sleep(VALID_S + MOMENT_S)
-    assert desk.speakers() == []
+        assert "anna" not in desk.speakers()
 
 
 @pytest.mark.parametrize("may", [None, ["subscribe to news"], ["offer page"]])
@@ -78,15 +82,6 @@ async def test_a_session_is_resumed_only_with_a_token_that_allows_all_that_it_ha
     other = await Client(desk).begin(token=desk.token(may=may) if may else "", session=client.welcome["session"])
     assert other.welcome["error"] == ("Refused" if may else "NotLetIn")
     assert (await client.ask("request", to="shout", text="a"))["text"] == "A"
-
-
-@at_desk
-async def test_a_new_policy_ends_a_connection_that_hears_a_forbidden_group(desk):
-    client = await Client(desk).begin(token=desk.token(roles=["guest"]))
-    await client.ask("join", group="news")
-    await desk.network.apply_policy(b'[homes]\nnodes = ["desk"]\nmay.do = "everything"')
-    async with asyncio.timeout(CHECK_S):
-        assert (await end_of(client))[0] == "Refused"
 
 
 @at_desk
@@ -417,7 +412,7 @@ async def test_tokens_are_checked_again_after_a_check_has_failed(desk, monkeypat
     client = await Client(desk).begin(token=desk.token("bob"), agent=True)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     with monkeypatch.context() as patch:
-        patch.setattr("zmesh.security.Tokens.with_digest", lambda *_: 1 // 0)
+        patch.setattr("zmesh.security.Tokens.known", lambda *_: 1 // 0)
         await asyncio.sleep(VALID_S + 1)
     assert {each.kind for each in desk.network.past_incidents()} == {"internal_error"}
     desk.revoke("bob")

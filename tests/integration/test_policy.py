@@ -16,7 +16,7 @@ from zmesh.coordinator.mesh_policy import MAX_INHERITED
 from zmesh.core.crdt import shard_of
 from zmesh.core.raft.messages import VoteRequest
 from zmesh.errors import MessageRefused
-from zmesh.gateway.assistant import AllRights, Assistant
+from zmesh.gateway.assistant import Assistant
 from zmesh.gateway.mcp import ToolRequest
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.security import Keystore, PolicyError
@@ -473,11 +473,11 @@ async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: P
             assert 'it needs the line may.write = ["doors.front"]' in answer.lines[0]
         answer = await run_line(context, "state put mail.phone 'I am late'")
         assert answer is not None
-        assert answer.lines == ["written, as version 2"]
+        assert answer.lines == ["written"]
         answer = await run_line(context, "state counter mail.phone --add 1")
         assert answer is not None
         assert answer.lines == ["added; this node may not read the sum"]
-        assistant = Assistant("helper", AllRights())
+        assistant = Assistant("helper")
         await assistant.enter(phone)
         put = ToolRequest("put", {"key": "mail.phone", "text": "later still"}, None, lambda *_: None, {}, 0.0)
         assert "written" in await assistant.run(put)

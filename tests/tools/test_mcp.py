@@ -29,7 +29,6 @@ from tests.tools.programs import (
     soon,
     through_door,
 )
-from zmesh.gateway.assistant import AllRights
 from zmesh.testing import Place, Simulation
 from zmesh.tools.assistant import Requests
 
@@ -141,7 +140,7 @@ def test_messages_come_again_if_the_assistant_gives_up_while_they_are_written() 
 
     async def talk(place: Place) -> None:
         async with place.network as network:
-            assistant = zmesh.gateway.assistant.Assistant("ada", AllRights())
+            assistant = zmesh.gateway.assistant.Assistant("ada")
             ada = await assistant.enter(network)
             await (await network.register_agent(7)).send(ada.agent_id, b"are you there?")
 

@@ -35,9 +35,11 @@ from zmesh import (
     UsageError,
 )
 from zmesh.gateway import mcp_http, page, rest, websocket
-from zmesh.gateway.access import Gateway, NoSuchKey, NotLetIn, ValueChanged, gateway_of
+from zmesh.gateway.access import Gateway, NoSuchKey, gateway_of
 from zmesh.gateway.limits import Limits, TooMuch
 from zmesh.gateway.operations import OPERATIONS
+from zmesh.gateway.rights import NotLetIn, Permit
+from zmesh.gateway.state import ValueChanged
 
 ROUTES: Final = (rest, mcp_http, page, websocket)  # modules with lists ``routes`` and ``open_routes``
 PREFLIGHT_S: Final = 600  # how long browsers cache the permissions of pages from other origins
@@ -143,6 +145,8 @@ def _with_headers(scope: Scope, send: Send) -> Send:
     async def sending(message: Message) -> None:
         if message["type"] == "http.response.start":
             scope["state"]["has_begun"] = True
+            if (permit := scope["state"].get("permit")) is not None:
+                permit.stop_cancelling()
             headers = MutableHeaders(scope=message)
             headers.setdefault("X-Content-Type-Options", "nosniff")
             headers.setdefault("Content-Security-Policy", "default-src 'none'; frame-ancestors 'none'")
@@ -153,7 +157,10 @@ def _with_headers(scope: Scope, send: Send) -> Send:
 
 
 class _Authenticator:
-    """Refuses requests without a valid token. Messages that a handler sends continue the caller's trace."""
+    """Refuses requests without a valid token, and interrupts those that lose a right before their answer begins.
+
+    Messages that a handler sends continue the caller's trace.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -163,7 +170,8 @@ class _Authenticator:
         gateway = gateway_of(connection)
         scope["state"]["caller"] = caller = gateway.authenticate(connection)
         gateway.load.count(caller.name)
-        with gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):
+        scope["state"]["permit"] = permit = Permit(caller)
+        with permit, gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):
             await self._app(scope, receive, send)
 
 
@@ -183,7 +191,9 @@ def _explained(error: NetworkError) -> Response:
     return JSONResponse({"error": type(error).__name__, "text": str(error)}, status, headers)
 
 
-async def _explain(_: Request, error: Exception) -> Response:
+async def _explain(request: Request, error: Exception) -> Response:
+    if (caller := request.scope["state"].get("caller")) is not None:
+        caller.note(error)
     return _explained(error if isinstance(error, NetworkError) else NetworkError(str(error)))
 
 

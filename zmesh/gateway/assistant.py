@@ -15,13 +15,16 @@ import reprlib
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Annotated, Any, Final, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
-from zmesh.errors import HandledElsewhere, MessageFailed, UnknownAgent, UsageError
+from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UsageError
 from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest
+from zmesh.gateway.memberships import OFFER, Memberships
 from zmesh.gateway.nesting import for_json
+from zmesh.gateway.rights import Door, Permit, Rights
+from zmesh.gateway.state import OutsiderState
 from zmesh.incidents import Incident, IncidentLog
 from zmesh.model import AgentMessage, Capability, MessageType, NodeStatus, Overflow, destination, now_ms
 from zmesh.process.tasks import Tasks
@@ -147,6 +150,12 @@ class Inbox:
             self._published_bytes -= self._published.pop(letter.number)
             del self._letters[letter.number]
 
+    def sift(self, hears: Callable[[str | None], bool]) -> None:
+        """Drop the messages of groups that the assistant may not hear any more."""
+        for letter in [letter for letter in self._letters.values() if not hears(letter.message.group)]:
+            self._end(letter)
+        self._read_last = [letter for letter in self._read_last if hears(letter.message.group)]
+
     def miss(self, gap: MissedMessages) -> None:
         """Count published messages that have not reached the node."""
         self._missed += gap.count
@@ -180,6 +189,7 @@ class Inbox:
         new = self._unread()[:MOST_MESSAGES]
         for letter in new:
             letter.is_read = True
+        repeated = self._read_last  # without those that ``sift`` has dropped meanwhile
         self._read_last = [*repeated[-MOST_REPEATED:], *new]
         self._is_in_doubt = asyncio.get_running_loop().time() - call.began >= PATIENT_S
         return new, repeated
@@ -253,38 +263,16 @@ class _Told(msgspec.Struct):
     fields: dict[str, object]
 
 
-class Rights(Protocol):
-    """The rights of an assistant. ``act`` is a word of the mesh's policy, such as ``publish to``."""
-
-    def check(self, act: str, target: str | int) -> None:
-        """Raise ``Refused`` unless the act is allowed."""
-
-    def may(self, act: str, target: str | int) -> bool:
-        """Whether the act is allowed."""
-
-
-class AllRights:
-    """The rights of an assistant with its own node. Other nodes check what it does."""
-
-    def check(self, act: str, target: str | int) -> None: ...
-
-    def may(self, act: str, target: str | int) -> bool:
-        return True
-
-
 class Assistant:
     """Implements ``Toolbox`` with an agent of the assistant."""
 
-    def __init__(self, name: str, rights: Rights) -> None:
+    def __init__(self, name: str) -> None:
         """``name`` is the capability by which others find it."""
         self.inbox = Inbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
-        self._rights = rights
+        self._entered: tuple[Rights, Memberships] | None = None
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
-        self._network: AgentNetwork | None = None
-        self._groups: set[str] = set()  # joined groups
-        self._has_token = False  # it is an agent on a gateway's node, and has no node of its own
 
     def described(self) -> Sequence[dict[str, object]]:
         """The tools, in the format of ``tools/list``."""
@@ -301,51 +289,75 @@ class Assistant:
         await self.entered()
         self._agent.result()
         _call.set(call)
-        with self._here[0].continue_trace(call.trace_headers):
+        with Permit(self._rights), self._here[0].continue_trace(call.trace_headers):
+            self._rights.check_valid()
             result = await run(self, **arguments)
+            self._rights.check_valid()
         told: dict[str, object] = result.fields if isinstance(result, _Told) else {"result": result}
         if isinstance(result, list) and len(result) > MOST_LISTED:
             told = {"result": result[:MOST_LISTED], "not_listed": len(result) - MOST_LISTED}
         if self.inbox.unread:
             told["unread_messages"] = self.inbox.unread
+        if paused := list(filter(None, self._memberships.paused.values())):
+            told["paused"] = paused
         if run is Assistant.who and self._here[0].is_alone:
             told["note"] = ALONE
         return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
 
     def _report(self, incident: Incident) -> None:
-        if self._network is None:
+        if self._entered is None:
             logging.getLogger("zmesh.mcp").error("%s", incident.reason)
         else:
-            self._network.report_incident(incident.kind, incident.reason, incident.source)
+            self._rights.network.report_incident(incident.kind, incident.reason, incident.source)
 
-    async def enter(self, network: AgentNetwork, token: str = "") -> Agent:
+    async def enter(self, network: AgentNetwork, rights: Rights | None = None) -> Agent:
         """Register the assistant's agent. Its id is derived from the names of the node and the assistant.
 
-        ``token`` is the name of the token that the assistant has sent to a gateway.
+        ``rights`` are those of the token that the assistant has sent to a gateway. Without them, it has its own node.
         """
-        self._network, self._has_token = network, bool(token)
+        rights = rights or Rights(network, Door.MCP)
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
-        able = [self._name] if self._rights.may("offer", self._name) else []
-        about = {"kind": "assistant"} | ({"token": token} if token else {})
+        able = [self._name] if rights.may(OFFER, self._name) else []
+        about = {"kind": "assistant"} | ({"token": rights.name} if rights.name else {})
         # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
-        agent = await network.register_agent(agent_id, able, self.inbox.take, about, overflow=Overflow.FAIL)
+        agent = await network.register_agent(agent_id, able, self._take, about, overflow=Overflow.FAIL)
+        memberships = Memberships(rights, agent, self.tasks, lambda _: self.inbox.sift(self._memberships.hears))
+        self._entered = rights, memberships
+        if able:
+            rights.decide(OFFER, self._name)  # an observed policy counts it
+        else:
+            memberships.offer_when_allowed(self._name)
         agent.on_missed(self.inbox.miss)
         if self._agent.done():  # it could not enter before
             self._agent = asyncio.get_running_loop().create_future()
         self._agent.set_result(agent)
         return agent
 
+    def _take(self, message: AgentMessage) -> Awaitable[bytes | None] | None:
+        return self.inbox.take(message) if self._memberships.hears(message.group) else None
+
+    def close(self) -> None:
+        """Stop following the assistant's rights, because its agent is closed."""
+        self._memberships.close()
+
     async def entered(self) -> None:
         """Wait until the assistant has joined the mesh, or ``fail`` has reported an error."""
         await asyncio.wait((self._agent,))
 
-    async def hear(self, groups: Iterable[str]) -> None:
-        """Join groups, whose messages the assistant then reads too. Raises ``Refused``, ``UsageError``."""
+    async def hear(self, groups: Iterable[str], *, may_wait: bool = False) -> None:
+        """Join groups, whose messages the assistant then reads too. Raises ``Refused``, ``UsageError``.
+
+        With ``may_wait``, a forbidden group is joined as soon as it is allowed.
+        """
         for group in groups:
-            if group not in self._groups:
-                self._rights.check("subscribe to", group)
-                await self._agent.result().join_group(group)
-                self._groups.add(group)
+            try:
+                if group not in self._memberships:
+                    await self._memberships.join(group)
+            except Refused as refusal:
+                if not may_wait:
+                    raise
+                self._rights.note(refusal)
+                self._memberships.join_when_allowed(group, refusal)
 
     def fail(self, error: Exception) -> None:
         """Report to the tools that the mesh, or one of its groups, could not be joined."""
@@ -356,9 +368,21 @@ class Assistant:
 
     @property
     def _here(self) -> tuple[AgentNetwork, Agent]:
-        if self._network is None:
+        return self._rights.network, self._agent.result()
+
+    @property
+    def _rights(self) -> Rights:
+        return self._in_mesh[0]
+
+    @property
+    def _memberships(self) -> Memberships:
+        return self._in_mesh[1]
+
+    @property
+    def _in_mesh(self) -> tuple[Rights, Memberships]:
+        if self._entered is None:
             raise UsageError("the mesh is not joined yet")
-        return self._network, self._agent.result()
+        return self._entered
 
     def _destination(self, to: str) -> int | Capability:
         """The destination of a message. Raises ``Refused``, ``UsageError``."""
@@ -416,7 +440,7 @@ class Assistant:
         there = network.registry.agent(destination)
         if there is not None and there.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE):
             return on_its_way
-        sender = "the gateway's node" if self._has_token else "your own 'zmesh mcp'"
+        sender = "the gateway's node" if self._rights.name else "your own 'zmesh mcp'"
         waits = (
             f"kept as {receipt.message_id} for the agent {destination}, which is not there now. It waits on "
             f"{network.node_id}, and arrives only when that agent and {sender} run at the same time"
@@ -461,26 +485,19 @@ class Assistant:
     @tool
     async def get(self, key: str) -> object:
         """Read a value that the mesh shares."""
-        network, _ = self._here
-        self._rights.check("read", key)
-        return {kind: _readable(value) for kind, value in (await network.state.contents(key)).items()} or None
+        contents = await OutsiderState(self._rights).contents(key)
+        return {kind: _readable(value) for kind, value in contents.items()} or None
 
     @tool
     async def put(self, key: str, text: str) -> object:
         """Write a value that the mesh shares."""
-        state = self._here[0].state
-        self._rights.check("write", key)
-        there = await state.siblings(key) if state.may_read(key) else None  # some nodes may write but not read
-        await state.put(key, text.encode(), seen=there)
-        await state.flushed()
+        await OutsiderState(self._rights).replace(key, text.encode())
         return "written"
 
     @tool
     async def keys(self, prefix: str = "") -> object:
         """List the keys of the values that the mesh shares."""
-        network, _ = self._here
-        found = await network.state.keys(prefix)
-        return [key for key in found if self._rights.may("read", key)]
+        return await OutsiderState(self._rights).keys(prefix)
 
 
 def group_to_hear(group: str) -> str:

@@ -13,7 +13,7 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from zmesh import NetworkError
-from zmesh.gateway.access import caller_of, gateway_of
+from zmesh.gateway.access import caller_of, gateway_of, permit_of
 
 T = TypeVar("T")
 Events = AsyncGenerator[tuple[str, object], None]  # names, and data for JSON
@@ -67,7 +67,7 @@ class EventResponse(StreamingResponse):
 
 
 async def streamed(request: Request, events: Events) -> Response:
-    """Send events until they end, the caller disconnects, or its token becomes invalid.
+    """Send events until they end, the caller disconnects, or it loses a right that the request has checked.
 
     Errors of ``events`` within the first second are raised; later ones are sent as an event ``error``.
     """
@@ -99,13 +99,24 @@ class _Source:
 
 
 async def _written(request: Request, source: _Source) -> AsyncGenerator[bytes]:
-    caller, gateway = caller_of(request), gateway_of(request)
+    caller, permit, gateway = caller_of(request), permit_of(request), gateway_of(request)
+    lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def end_if_lost() -> None:
+        if permit.loss is not None and not lost.done():
+            source.following.cancel()  # at once, also if the caller does not read
+            lost.set_result(None)
+
+    stop = caller.listen(end_if_lost)
     try:
+        end_if_lost()
         yield b": zmesh\n\n"
         while request.method != "HEAD":  # a HEAD response has no content, and the connection waits for its end
-            waiting: set[asyncio.Future[Any]] = {source.following, gateway.closing}
+            waiting: set[asyncio.Future[Any]] = {source.following, gateway.closing, lost}
             done, _ = await asyncio.wait(waiting, timeout=SILENCE_S, return_when=asyncio.FIRST_COMPLETED)
-            caller.check_valid()
+            caller.is_valid()  # the permit learns of it
+            if permit.loss is not None:
+                raise permit.loss
             if gateway.closing in done:
                 break
             if not done:
@@ -117,9 +128,13 @@ async def _written(request: Request, source: _Source) -> AsyncGenerator[bytes]:
                 yield _event("end", {})
                 break
             yield _event(name, data)
-            source.advance()
+            if permit.loss is None:
+                source.advance()
     except NetworkError as error:
+        caller.note(error)
         yield _event("error", {"error": type(error).__name__, "text": str(error)})
+    finally:
+        stop()
     await source.end()  # before the caller sees the end of the response
 
 

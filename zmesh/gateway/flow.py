@@ -64,9 +64,9 @@ class ResumeBuffer:
         self._sent.clear()
         self._uncounted.clear()
 
-    def connect(self, send: Send) -> None:
-        """Send over this connection from now on."""
-        self._outlet = _Outlet(send)
+    def connect(self, send: Send, may_send: Callable[[], bool] = lambda: True) -> None:
+        """Send over this connection from now on, as long as ``may_send()``."""
+        self._outlet = _Outlet(send, may_send)
         self._flush_soon()
 
     def disconnect(self, send: Send) -> None:
@@ -86,8 +86,9 @@ class ResumeBuffer:
             return
         outlet.is_busy = True
         try:
-            while outlet is self._outlet and (lines := self._take()):
-                await outlet.send(self._message(lines))
+            while outlet is self._outlet and (self._waiting or self._uncounted) and outlet.may_send():
+                if lines := self._take():
+                    await outlet.send(self._message(lines))
         except (OSError, RuntimeError):
             pass  # the connection broke or was closed; its reader will notice
         finally:
@@ -124,6 +125,13 @@ class ResumeBuffer:
         """Send an op that is not counted. It is only sent over the present connection."""
         self._uncounted.append(line)
         self._flush_soon()
+
+    def sift(self, keeps: Callable[[Line], bool]) -> None:
+        """Drop some of the ops that were not sent yet."""
+        waiting, self._waiting = self._waiting, deque(filter(keeps, self._waiting))
+        self.size -= sum(map(len, waiting)) - sum(map(len, self._waiting))
+        if not self.is_full:
+            self._wake()
 
     def acknowledge(self, count: int) -> None:
         """Remove the ops that the client has, counted from the start of the session.
@@ -169,10 +177,11 @@ class ResumeBuffer:
 class _Outlet:
     """One connection. Only one task at a time sends over it."""
 
-    __slots__ = ("flushing", "is_busy", "send")
+    __slots__ = ("flushing", "is_busy", "may_send", "send")
 
-    def __init__(self, send: Send) -> None:
+    def __init__(self, send: Send, may_send: Callable[[], bool]) -> None:
         self.send = send
+        self.may_send = may_send
         self.is_busy = False
         self.flushing: asyncio.Task[None] | None = None  # scheduled, but not started
 

@@ -21,7 +21,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmesh import Agent, NetworkError
-from zmesh.gateway.access import Caller, Gateway, caller_of, gateway_of
+from zmesh.gateway.access import Gateway, caller_of, gateway_of
 from zmesh.gateway.assistant import Assistant
 from zmesh.gateway.events import SILENCE_S, EventResponse, while_wanted
 from zmesh.gateway.mcp import (
@@ -39,6 +39,7 @@ from zmesh.gateway.mcp import (
     respond,
 )
 from zmesh.gateway.rest import answer, body_of
+from zmesh.gateway.rights import Caller
 
 SESSION: Final = "mcp-session-id"  # only distinguishes the requests of programs with the same token
 WRONG_HEADER: Final = -32020
@@ -69,11 +70,12 @@ class Assistants:
             return known[1]
         if known is not None:  # there is a new token with the same name, or the network has joined again
             with contextlib.suppress(NetworkError):  # the network was left, or the agent is already closed
+                known[1].close()
                 await known[2].close()
-        assistant = Assistant(caller.name, caller)
-        agent = await assistant.enter(self._gateway.network, caller.name)
+        assistant = Assistant(caller.name)
+        agent = await assistant.enter(caller.network, caller.copy())
         self._known[caller.name] = caller, assistant, agent
-        self._gateway.leave_in_time(caller, agent)
+        self._gateway.leave_in_time(caller, agent, assistant.close)
         return assistant
 
     def note(self, key: Key, task: asyncio.Task[None]) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Iterator
 from http import HTTPStatus
 from typing import Annotated, Any, Final, Literal
 
@@ -20,8 +19,6 @@ from zmesh import (
     AgentNode,
     Capability,
     Choice,
-    Fence,
-    LockLost,
     MessagePriority,
     MessageTooLarge,
     MissedMessages,
@@ -31,11 +28,12 @@ from zmesh import (
     RequestOptions,
     UsageError,
 )
-from zmesh.gateway.access import NoSuchKey, ValueChanged, caller_of, gateway_of
+from zmesh.gateway.access import NoSuchKey, caller_of, gateway_of
 from zmesh.gateway.events import Events, streamed, while_wanted
 from zmesh.gateway.limits import MIB, Body
 from zmesh.gateway.nesting import for_json
 from zmesh.gateway.operations import OPERATIONS, Payload, Terms, description, operation
+from zmesh.gateway.state import STRONG, OutsiderState
 from zmesh.model import destination, payload_fields
 from zmesh.security import Act
 
@@ -57,8 +55,9 @@ def answer(value: object, status: int = 200) -> Response:
 def payload_answer(request: Request, payload: bytes, headers: dict[str, str] | None = None) -> Response:
     """Respond with bytes, and the media type that fits them: a JSON object or list, a text, or bytes.
 
-    Raises ``TooMuch``, because the caller may read them slowly.
+    Raises ``TooMuch``, because the caller may read them slowly, and ``NotLetIn`` if its token has ended meanwhile.
     """
+    caller_of(request).check_valid()
     body: Body = request.scope["state"]["body"]
     body.grow(len(payload))
     media_type = "text/plain; charset=utf-8"
@@ -92,6 +91,7 @@ async def body_of(request: Request) -> bytes:
                 limit.reschedule(asyncio.get_running_loop().time() + PART_S)
     except TimeoutError:
         raise UsageError(f"the rest of the payload did not arrive: nothing came for {PART_S:g} s") from None
+    caller_of(request).check_valid()  # the payload may have taken long
     return bytes(parts)
 
 
@@ -318,7 +318,6 @@ async def _heard(request: Request, group: str, terms: ListenTerms) -> Events:
         await agent.join_group(group, last=terms.last, last_values=terms.last_values)
         while True:
             await news.wait()
-            caller_of(request).check(Act.SUBSCRIBE, group)  # the policy may have changed
             if missed:
                 count, missed = missed, 0
                 yield "missed", Missed(count)
@@ -377,14 +376,17 @@ class Value(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """A key was written. Versions grow with each write to the key, or to any key of the strong store."""
+    """A key was written. Versions grow with each write to the key, or to any key of the strong store.
+
+    The version is 0 if you may not read the key.
+    """
 
     key: str
     version: int
 
 
 class Deleted(msgspec.Struct, frozen=True):
-    """A key was removed."""
+    """A key was removed. ``was_there`` is always true if you may not read it."""
 
     key: str
     was_there: bool
@@ -396,44 +398,32 @@ def _value(key: str, kind: str, value: object) -> Value:
     return Value(key, kind, for_json(value))
 
 
+def _shared(request: Request) -> OutsiderState:
+    return OutsiderState(caller_of(request))
+
+
 @operation("GET", "/v1/state", ListTerms, list[Value])
 async def state(request: Request, terms: ListTerms) -> Response:
     """The keys of shared state that you may read, with their values."""
-    shared, caller = gateway_of(request).network.state, caller_of(request)
-    if terms.strong:
-        found = await shared.strong_items(terms.prefix)
-        return answer([_value(key, "strong", value) for key, value in found.items() if caller.may(Act.READ, key)])
-    keys = [key for key in await shared.keys(terms.prefix) if caller.may(Act.READ, key)]
-    return answer([_value(key, kind, value) for key in keys for kind, value in (await shared.contents(key)).items()])
+    return answer([_value(*item) for item in await _shared(request).items(terms.prefix, is_strong=terms.strong)])
 
 
 @operation("GET", "/v1/state/{key:path}", StrongTerms, Payload)
 async def value(request: Request, terms: StrongTerms) -> Response:
     """The value of a key: bytes unchanged, everything else as JSON."""
     key, headers, found = request.path_params["key"], dict[str, str](), list[Any]()
-    caller_of(request).check(Act.READ, key)
     if terms.strong:
-        item = await gateway_of(request).network.state.strong(key).item()
-        if item is not None:
-            found, headers = [item.value], {"ETag": f'"{item.mod_revision}"'}
+        if (item := await _shared(request).get_strong(key)) is not None:
+            found, headers = [item[0]], {"ETag": f'"{item[1]}"'}
     else:
-        kinds = await gateway_of(request).network.state.contents(key)
+        kinds = await _shared(request).contents(key)
         found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
     if not found:
         raise NoSuchKey(f"there is nothing under {key!r}" + ("" if terms.strong else ", unless it is a strong key"))
     return payload_answer(request, found[0], headers) if isinstance(found[0], bytes) else answer(for_json(found[0]))
 
 
-@contextlib.contextmanager
-def _unchanged(key: str) -> Iterator[None]:
-    """Convert the failure of a conditional write to ``ValueChanged``."""
-    try:
-        yield
-    except LockLost:
-        raise ValueChanged(f"{key!r} was changed meanwhile: read it again") from None
-
-
-def _condition(request: Request, key: str, terms: StrongTerms) -> Fence | None:
+def _condition(request: Request, terms: StrongTerms) -> int | None:
     """The revision that a strong key must still have; 0 means that it must not exist. Raises ``UsageError``."""
     unwanted, wanted = request.headers.get("if-none-match"), request.headers.get("if-match")
     if wanted is None and unwanted is None:
@@ -441,13 +431,13 @@ def _condition(request: Request, key: str, terms: StrongTerms) -> Fence | None:
     if not terms.strong:
         raise UsageError("only strong keys can be written on a condition: add ?strong=true")
     if unwanted == "*":
-        return Fence(key, 0)
+        return 0
     if wanted is None:
         raise UsageError(f"If-None-Match must be *, for a key that must be new, not {unwanted!r:.80}")
     revision = wanted.strip().removeprefix("W/").strip('"')  # proxies that compress responses add the W/
     if not (revision.isascii() and revision.isdecimal() and len(revision) < 20):
         raise UsageError(f"If-Match must be the ETag that the key was read with, not {wanted!r:.80}")
-    return Fence(key, int(revision))
+    return int(revision)
 
 
 @operation("PUT", "/v1/state/{key:path}", PutTerms, Written, has_body=True)
@@ -455,68 +445,50 @@ async def put(request: Request, terms: PutTerms) -> Response:
     """Write bytes under a key.
 
     A strong key can be written only if nobody has changed it: send the ``ETag`` that it was read with as ``If-Match``,
-    or ``If-None-Match: *`` for a key that must be new. Else the status is 412.
+    or ``If-None-Match: *`` for a key that must be new. Else the status is 412. For this you must be allowed to read it.
     """
-    key, shared = request.path_params["key"], gateway_of(request).network.state
-    caller_of(request).check(Act.WRITE, key)
+    key, shared = request.path_params["key"], _shared(request)
+    shared.check_write(key)
     payload = await body_of(request)
-    fence = _condition(request, key, terms)
+    revision = _condition(request, terms)
     if terms.strong:
-        with _unchanged(key):
-            return answer(Written(key, await shared.strong(key).put(payload, ttl_s=terms.ttl_s, fence=fence)))
-    there = await shared.siblings(key) if shared.may_read(key) else None  # some nodes may write but not read
-    written = await shared.put(key, payload, seen=there, ttl_s=terms.ttl_s)
-    await shared.flushed()
+        written = await shared.put_strong(key, payload, ttl_s=terms.ttl_s, revision=revision)
+    else:
+        written = await shared.replace(key, payload, ttl_s=terms.ttl_s)
     return answer(Written(key, written.version))
 
 
 @operation("DELETE", "/v1/state/{key:path}", StrongTerms, Deleted)
 async def delete(request: Request, terms: StrongTerms) -> Response:
     """Remove a key. With ``If-Match``, a strong key is only removed if it has not changed."""
-    key, shared = request.path_params["key"], gateway_of(request).network.state
-    caller_of(request).check(Act.WRITE, key)
-    fence = _condition(request, key, terms)
-    if terms.strong:
-        with _unchanged(key):
-            return answer(Deleted(key, await shared.strong(key).delete(fence=fence)))
-    was_there = not shared.may_read(key) or bool(await shared.contents(key))
-    await shared.delete(key)
-    await shared.flushed()
+    key, shared, revision = request.path_params["key"], _shared(request), _condition(request, terms)
+    was_there = await (shared.delete_strong(key, revision=revision) if terms.strong else shared.delete(key))
     return answer(Deleted(key, was_there))
 
 
 @operation("POST", "/v1/counter/{key:path}", AddTerms, int | None)
 async def counter(request: Request, terms: AddTerms) -> Response:
-    """Add to a counter, and return its value: null if the gateway's node may write but not read it."""
-    key, shared = request.path_params["key"], gateway_of(request).network.state
-    caller_of(request).check(Act.WRITE, key)
-    number = shared.counter(key)
-    await number.add(terms.add)
-    await shared.flushed()
-    return answer(await number.value() if shared.may_read(key) else None)
+    """Add to a counter, and return its value: null if you may write but not read it."""
+    return answer(await _shared(request).add(request.path_params["key"], terms.add))
 
 
 @operation("GET", "/v1/watch", ListTerms, {"value": Value})
 async def watch(request: Request, terms: ListTerms) -> Response:
     """List the keys with this prefix and their values, then report each change. A strong key must be named in full."""
-    key, caller = terms.prefix, caller_of(request)
-    if terms.strong:
-        caller.check(Act.READ, key)
-    return await streamed(request, _strong_changes(request, key) if terms.strong else _changes(request, key))
+    return await streamed(request, (_strong_changes if terms.strong else _changes)(_shared(request), terms.prefix))
 
 
-async def _changes(request: Request, prefix: str) -> Events:
-    shared, caller = gateway_of(request).network.state, caller_of(request)
-    async for key in shared.watch(prefix):
-        if caller.may(Act.READ, key):
-            for kind, found in (await shared.contents(key)).items() or [("", None)]:
+async def _changes(shared: OutsiderState, prefix: str) -> Events:
+    async with contextlib.aclosing(shared.watch(prefix)) as changes:
+        async for key, contents in changes:
+            for kind, found in contents.items() or [("", None)]:
                 yield "value", _value(key, kind, found)
 
 
-async def _strong_changes(request: Request, key: str) -> Events:
-    async for found in gateway_of(request).network.state.strong(key).watch():
-        caller_of(request).check(Act.READ, key)  # the policy may have changed
-        yield "value", _value(key, "" if found is None else "strong", found)
+async def _strong_changes(shared: OutsiderState, key: str) -> Events:
+    async with contextlib.aclosing(shared.watch_strong(key)) as values:
+        async for found in values:
+            yield "value", _value(key, "" if found is None else STRONG, found)
 
 
 async def openapi(request: Request) -> Response:

@@ -23,8 +23,6 @@ from zmesh import (
     ConcurrentWrites,
     ConsistencyLevel,
     DistributedState,
-    Fence,
-    LockLost,
     MessageType,
     NetworkError,
     Progress,
@@ -33,7 +31,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.gateway import protocol as op
-from zmesh.gateway.access import Gateway, ValueChanged
+from zmesh.gateway.access import Gateway
 from zmesh.gateway.flow import (
     BUFFER_BYTES,
     GONE,
@@ -45,8 +43,11 @@ from zmesh.gateway.flow import (
     StreamWindow,
     content_of,
 )
+from zmesh.gateway.memberships import Memberships
 from zmesh.gateway.nesting import for_json, outline
 from zmesh.gateway.protocol import Codec, Line, check_content, check_size
+from zmesh.gateway.rights import Caller, Permit
+from zmesh.gateway.state import OutsiderState
 from zmesh.model import destination, now_ms
 from zmesh.process.tasks import is_cancelled
 from zmesh.security import Act
@@ -64,17 +65,17 @@ Reply: TypeAlias = Struct | None  # None: the operation has already sent its ans
 class Session:
     """One client: its agent in the mesh, and its open operations. For the network's event loop."""
 
-    def __init__(self, gateway: Gateway, token: str, speaker: Agent, codec: Codec, published: PublishedLines) -> None:
-        """``speaker`` is the agent that sends for clients without an agent of their own. Raises ``NotLetIn``."""
+    def __init__(
+        self, gateway: Gateway, caller: Caller, address: str, speaker: Agent, codec: Codec, published: PublishedLines
+    ) -> None:
+        """``speaker`` is the agent that sends for clients without an agent of their own."""
+        self._gateway = gateway
         self._network = network = gateway.network
-        self._caller_with = gateway.caller
         self._background = gateway.tasks
-        self._token = token
-        self._caller = gateway.caller(token)
-        self._capabilities: tuple[str, ...] = ()
-        self._groups: dict[str, str | None] = {}  # that the client has joined, with its queue in each
-        self._is_away = False
-        self._moving = asyncio.Lock()  # held while the agent leaves its queues, or joins them again
+        self._address = address
+        self.caller = caller = caller.copy()  # it changes with each new token
+        self._state = OutsiderState(caller)
+        self._memberships: Memberships | None = None  # of the client's own agent
         self.codec = codec
         self._published = published
         self._encode = codec.encode
@@ -83,66 +84,89 @@ class Session:
         self.received = 0  # the number of the client's ops
         self._acknowledged = 0  # of those, the acknowledged ones
         self._speaker = speaker
+        self._speaks_as = caller.copy()  # whose agent that is
         self._agent: Agent | None = None  # the client's own agent, if it has one
         self._tasks: dict[int, asyncio.Task[None]] = {}  # by the client's id
+        self._watches: set[int] = set()  # those of them that only report changes
         self._windows: dict[int, StreamWindow] = {}  # of streams to the client, by the same id
         self._works: dict[int, ClientWork] = {}  # by the gateway's id
         self._last_work = 0
         self._missed: Counter[str | None] = Counter()  # by group
+        self._needs_sifting = False  # whether rights have changed since the client last resumed
+        self._stop_listening = caller.listen(self._rights_changed)
+        gateway.held[speaker.agent_id] += 1
 
     async def be_agent(self, capabilities: Sequence[str] = (), metadata: Mapping[str, str] | None = None) -> Agent:
         """Create the client's own agent, which receives messages. Raises ``NetworkError``."""
         if self._agent is not None:
             return self._agent
         for capability in capabilities:
-            self._caller.check(Act.OFFER, capability)
-        self._capabilities = tuple(capabilities)
-        self._speaker = self._agent = agent = await self._network.register_agent(
-            capabilities=capabilities, metadata={**(metadata or {}), "token": self._caller.name}, handler=self._handle
+            self.caller.decide(Act.OFFER, capability)
+        agent = await self._network.register_agent(
+            capabilities=capabilities, metadata={**(metadata or {}), "token": self.caller.name}, handler=self._handle
         )
+        self._change_speaker(agent)
+        self._agent = agent
+        self._memberships = Memberships(self.caller, agent, self._background, self._tell_paused)
         agent.on_missed(lambda missed: self._miss(missed.group, missed.count))
         return agent
+
+    def _tell_paused(self, reason: str) -> None:
+        self._tell(op.ErrorOp("Refused", reason))
+
+    async def _sender(self) -> Agent:
+        """The agent that sends for the client. It always has the name of the client's present token."""
+        if self._agent is None and not self._speaks_as.has_same_token(self.caller):
+            caller = self.caller.copy()
+            speaker = await self._gateway.agent_of(caller)
+            if not self._memberships:
+                self._gateway.held[speaker.agent_id] += 1
+                self._change_speaker(speaker)
+                self._speaks_as = caller
+        return self._speaker
+
+    def _change_speaker(self, speaker: Agent) -> None:
+        """The earlier one stays for the ops that it has begun."""
+        earlier, self._speaker = self._speaker, speaker
+        begun = asyncio.gather(
+            *(task for number, task in self._tasks.items() if number not in self._watches), return_exceptions=True
+        )
+        begun.add_done_callback(lambda _: self._gateway.release(earlier))
 
     @property
     def agent_id(self) -> str:
         """The id of the client's agent, or "" if it has none."""
         return str(self._agent.agent_id) if self._agent is not None else ""
 
-    def show(self, token: str | None = None) -> None:
-        """Check a new token, or for None the last one, against everything that the client has open.
+    def show(self, token: str, address: str) -> None:
+        """Go on with this token. All open ops are checked again.
 
-        Raises ``Refused``, and then changes nothing.
+        Raises ``Refused`` if it does not allow the client's capabilities and groups, and then changes nothing.
         """
-        token = self._token if token is None else token
-        caller = self._caller_with(token)
-        for capability in self._capabilities:
-            caller.check(Act.OFFER, capability)
-        for group in self._groups:
-            caller.check(Act.SUBSCRIBE, group)
-        self._caller, self._token = caller, token
+        caller = self._gateway.caller(token, self.caller.door, address)
+        if self._memberships is not None and not caller.has_same_token(self.caller):
+            self._memberships.check_for(caller)
+        if self._agent is not None and caller.name != self.caller.name:
+            self._agent.metadata = {**self._agent.metadata, "token": caller.name}
+        self._address = address
+        self.caller.renew(caller)
+
+    def _rights_changed(self) -> None:
+        self._needs_sifting = True
+        self.buffer.sift(self._may_be_sent)
+
+    def _may_be_sent(self, line: Line) -> bool:
+        """Whether the client may still get an op that has waited. Answers stay: their requests were allowed."""
+        told = msgspec.msgpack.decode(line, type=_Waiting) if isinstance(line, bytes) else _decode_waiting(line)
+        if told.op == "published":
+            return told.group is None or self.caller.may(Act.SUBSCRIBE, told.group)
+        is_watched = told.op == "value" and told.id in self._watches and bool(told.seen or told.other)
+        return not is_watched or self.caller.may(Act.READ, told.key)
 
     def withdraw(self) -> None:
         """Stop choosing the client's agent by capability, and in queues, while the client is disconnected."""
-        self._set_away(is_away=True)
-        if self._agent is not None and self._capabilities and self._network.is_joined:
-            self._agent.capabilities = ()
-
-    def _set_away(self, *, is_away: bool) -> None:
-        if is_away != self._is_away and any(self._groups.values()):
-            self._background.spawn(self._update_queues())
-        self._is_away = is_away
-
-    async def _update_queues(self) -> None:
-        """The last member of a queue stays, so that the messages wait for its return."""
-        async with self._moving:
-            for group, queue in list(self._groups.items()):
-                if self._agent is None or queue is None or self._groups.get(group) != queue:
-                    continue
-                with suppress(NetworkError):  # the session has ended, or a new policy forbids the group
-                    if not self._is_away:
-                        await self._agent.join_group(group, queue=queue)
-                    elif len(self._network.registry.members((group, queue))) > 1:
-                        await self._agent.leave_group(group)
+        if self._memberships is not None:
+            self._memberships.set_away(is_away=True)
 
     def resume(self, received: int) -> None:
         """Continue after a reconnection. ``received`` is the number of ops that the client has.
@@ -150,18 +174,23 @@ class Session:
         Raises ``UsageError``.
         """
         self.buffer.resume(received)
+        if self._needs_sifting:  # of the ops that were sent, and have not arrived
+            self._needs_sifting = False
+            self.buffer.sift(self._may_be_sent)
         self._tell_missed()
-        self._set_away(is_away=False)
-        if self._agent is not None and self._agent.capabilities != self._capabilities:
-            self._agent.capabilities = self._capabilities
+        if self._memberships is not None:
+            self._memberships.set_away(is_away=False)
 
     @property
     def expires_in_s(self) -> float:
         """The remaining lifetime of the token."""
-        return (self._caller.expires_ms - now_ms()) / 1000
+        return (self.caller.expires_ms - now_ms()) / 1000
 
     async def close(self) -> None:
         """Close the agent, and cancel all open operations."""
+        self._stop_listening()
+        if self._memberships is not None:
+            self._memberships.close()
         self.buffer.close()
         for work in list(self._works.values()):
             work.end(error=ClientGone(GONE))
@@ -169,13 +198,19 @@ class Session:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if self._agent is not None:
+        if self._agent is None:
+            self._gateway.release(self._speaker)
+        else:
             await self._agent.close()
 
     # -- ops of the client ---------------------------------------------------------------------------------------------
 
     def receive(self, received: Line) -> None:
-        """Carry out the ops in a message from the client. Raises ``UsageError`` if the connection must be closed."""
+        """Carry out the ops in a message from the client.
+
+        Raises ``NotLetIn`` or ``UsageError`` if the connection must be closed.
+        """
+        self.caller.check_valid()
         try:
             lines = self.codec.split(received)
         except msgspec.DecodeError as error:
@@ -221,8 +256,11 @@ class Session:
 
     async def _run(self, request: Any, perform: Callable[[Session, Any], Awaitable[Reply]]) -> None:
         number = request.id
+        if is_watch := type(request) in _WATCHES:
+            self._watches.add(number)
         try:
-            reply = await perform(self, request)
+            with Permit(self.caller, needs_token=not is_watch):  # a watch waits with the session for a new token
+                reply = await perform(self, request)
         except NetworkError as error:
             reply = op.ErrorOp(type(error).__name__, str(error), number)
         except (Exception, asyncio.CancelledError) as error:
@@ -232,6 +270,7 @@ class Session:
             reply = op.ErrorOp("InternalError", f"{type(error).__name__}: the gateway's log has more", number)
         finally:
             self._tasks.pop(number, None)
+            self._watches.discard(number)
         if reply is not None:
             self._reply(number, reply)
             await self.buffer.flush()
@@ -261,7 +300,7 @@ class Session:
             task.cancel()
 
     async def _renew(self, request: op.TokenOp) -> Reply:
-        self.show(request.token)
+        self.show(request.token, self._address)
         return op.DoneOp(request.id, expires_in_s=self.expires_in_s)
 
     # -- messages of the client ----------------------------------------------------------------------------------------
@@ -277,7 +316,8 @@ class Session:
             options["idempotent"] = True
         if request.progress:
             options["on_progress"] = partial(self._tell_progress, request.id)
-        answer = await self._speaker.request(to, payload, timeout_s=timeout_s, priority=request.priority, **options)
+        sender = await self._sender()
+        answer = await sender.request(to, payload, timeout_s=timeout_s, priority=request.priority, **options)
         check_size("the answer", answer.payload)
         text, data = content_of(answer.payload)
         return op.AnswerOp(request.id, str(answer.from_agent), text, data)
@@ -287,8 +327,9 @@ class Session:
             self._tell(op.ProgressOp(number, progress.fraction, progress.text))
 
     async def _stream(self, request: op.StreamOp) -> Reply:
-        stream = self._speaker.stream(
-            self._destination(request),
+        to = self._destination(request)
+        stream = (await self._sender()).stream(
+            to,
             check_content(request.text, request.data),
             timeout_s=request.timeout_s,
             idle_timeout_s=request.idle_timeout_s,
@@ -318,14 +359,15 @@ class Session:
         """The destination of a message, if the client may send there. Raises ``Refused``."""
         to = request.to if isinstance(request.to, int) else destination(request.to)
         if isinstance(to, int):
-            self._caller.check(Act.SEND, to)
+            self.caller.check(Act.SEND, to)
             return to
-        self._caller.check(Act.ASK, to.name)
+        self.caller.check(Act.ASK, to.name)
         return Capability(to.name, request.choice, request.key)
 
     async def _send(self, request: op.SendOp) -> Reply:
-        receipt = await self._speaker.send(
-            self._destination(request),
+        to = self._destination(request)
+        receipt = await (await self._sender()).send(
+            to,
             check_content(request.text, request.data),
             priority=request.priority,
             ttl_ms=request.ttl_ms,
@@ -334,31 +376,35 @@ class Session:
         return op.DoneOp(request.id, receipt.message_id)
 
     async def _publish(self, request: op.PublishOp) -> Reply:
-        self._caller.check(Act.PUBLISH, request.group)
-        payload = check_content(request.text, request.data)
-        receipt = await self._speaker.publish(request.group, payload, key=request.key, durable=request.durable)
+        self.caller.check(Act.PUBLISH, request.group)
+        payload, sender = check_content(request.text, request.data), await self._sender()
+        receipt = await sender.publish(request.group, payload, key=request.key, durable=request.durable)
         return op.DoneOp(request.id, receipt.message_id)
 
     async def _join(self, request: op.JoinOp) -> Reply:
-        self._caller.check(Act.SUBSCRIBE, request.group)
-        agent = await self.be_agent()
-        await agent.join_group(request.group, last=request.last, last_values=request.last_values, queue=request.queue)
-        self._groups[request.group] = request.queue
+        if not self.caller.may(Act.SUBSCRIBE, request.group):  # a client that is refused needs no agent
+            self.caller.decide(Act.SUBSCRIBE, request.group)
+        await self.be_agent()
+        memberships = cast("Memberships", self._memberships)
+        await memberships.join(request.group, last=request.last, last_values=request.last_values, queue=request.queue)
         return op.DoneOp(request.id)
 
     async def _leave(self, request: op.LeaveOp) -> Reply:
-        if self._agent is not None:
-            await self._agent.leave_group(request.group)
-        self._groups.pop(request.group, None)
+        if self._memberships is not None:
+            await self._memberships.leave(request.group)
         return op.DoneOp(request.id)
 
     # -- messages to the client ----------------------------------------------------------------------------------------
 
     def _handle(self, message: AgentMessage) -> Awaitable[bytes | None] | AsyncIterator[bytes] | None:
         if message.to_agent is None:
-            self._hand_published(message)
+            if self._hears(message):
+                self._hand_published(message)
             return None
         return self._items_of_client(message) if message.is_stream else self._hand_over(message)
+
+    def _hears(self, message: AgentMessage) -> bool:
+        return self._memberships is None or self._memberships.hears(message.group)
 
     def _hand_published(self, message: AgentMessage) -> None:
         """Queue a published message. If there is no room, only count it, so that a slow client delays no publisher."""
@@ -399,6 +445,8 @@ class Session:
     async def _begin_work(self, message: AgentMessage, kind: str) -> tuple[int, ClientWork]:
         check_size("a message", message.payload)
         await self.buffer.room()
+        if not self._hears(message):
+            raise ClientError(f"this client of a gateway may not hear the group {message.group!r} any more")
         self._last_work = number = self._last_work + 1
         work = self._works[number] = ClientWork(message)
         text, data = content_of(message.payload)
@@ -464,74 +512,43 @@ class Session:
     async def _watch(self, request: op.WatchOp) -> Reply:
         if request.consistency is ConsistencyLevel.STRONG:
             return await self._watch_strong(request)
-        async with _closing(self._network.state.watch(request.prefix)) as keys:
-            async for key in keys:
-                if self._caller.may(Act.READ, key):
-                    await self.buffer.room()
-                    with suppress(Refused, ConcurrentWrites):  # an unreadable key must not hide the others
-                        self._tell(await self._value(request.id, key))
+        async with aclosing(self._state.watch(request.prefix, self.buffer.room)) as changes:
+            async for key, contents in changes:
+                with suppress(Refused, ConcurrentWrites):  # an unreadable key must not hide the others
+                    self._tell(_value_op(request.id, key, await self._state.versioned_if_readable(key), contents))
         return op.EndOp(request.id)
 
     async def _watch_strong(self, request: op.WatchOp) -> Reply:
         key = request.prefix
-        self._caller.check(Act.READ, key)
-        async with _closing(self._network.state.strong(key).watch()) as values:
+        async with aclosing(self._state.watch_strong(key)) as values:
             async for _ in values:
                 await self.buffer.room()
-                self._tell(await self._get(op.GetOp(request.id, key, ConsistencyLevel.STRONG)))
+                self._tell(_value_op(request.id, key, await self._state.get(key, ConsistencyLevel.STRONG), {}))
         return op.EndOp(request.id)
 
-    async def _get(self, request: op.GetOp) -> op.ValueOp:
-        self._caller.check(Act.READ, request.key)
-        if request.consistency is ConsistencyLevel.EVENTUAL:
-            return await self._value(request.id, request.key)
-        found = await self._network.state.get(request.key, consistency=request.consistency)
-        return op.ValueOp(request.id, request.key) if found is None else _value_op(request.id, found)
-
-    async def _value(self, number: int, key: str) -> op.ValueOp:
-        """Everything that a key holds."""
-        found = await self._network.state.get(key)
-        value = op.ValueOp(number, key) if found is None else _value_op(number, found)
-        others = await self._network.state.contents(key)
-        others.pop("versioned", None)
-        value.other = {kind: for_json(each) for kind, each in others.items()} or None
-        return value
+    async def _get(self, request: op.GetOp) -> Reply:
+        found = await self._state.get(request.key, request.consistency)
+        is_eventual = request.consistency is ConsistencyLevel.EVENTUAL
+        return _value_op(request.id, request.key, found, await self._state.contents(request.key) if is_eventual else {})
 
     async def _put(self, request: op.PutOp) -> Reply:
-        self._caller.check(Act.WRITE, request.key)
-        key, seen, data = request.key, request.seen, check_content(request.text, request.data)
-        state = self._network.state
-        if request.consistency is ConsistencyLevel.STRONG:
-            fence = None if seen is None else Fence(key, seen.get("strong", 0))
-            try:
-                revision = await state.strong(key).put(data, ttl_s=request.ttl_s, fence=fence)
-            except LockLost:
-                raise ValueChanged(f"{key!r} was changed meanwhile: read it again") from None
-            return op.ValueOp(request.id, key, seen={"strong": revision})
-        replaced = None if seen is None else DistributedState(state_id=key, agent_id=0, vector_clock=seen)
-        written = await state.put(key, data, consistency=request.consistency, ttl_s=request.ttl_s, seen=replaced)
-        await state.flushed()
-        return op.ValueOp(request.id, key, seen=written.vector_clock)
+        data = check_content(request.text, request.data)
+        written = await self._state.put(request.key, data, request.consistency, ttl_s=request.ttl_s, seen=request.seen)
+        return op.ValueOp(request.id, request.key, seen=written.seen)
 
     async def _add(self, request: op.AddOp) -> Reply:
-        self._caller.check(Act.WRITE, request.key)
-        state, counter = self._network.state, self._network.state.counter(request.key)
-        await counter.add(request.amount)
-        await state.flushed()
-        value = await counter.value() if state.may_read(request.key) else None  # some nodes may write but not read
+        value = await self._state.add(request.key, request.amount)
         return op.ValueOp(request.id, request.key, other={"counter": value})
 
     async def _delete(self, request: op.DeleteOp) -> Reply:
-        self._caller.check(Act.WRITE, request.key)
-        await self._network.state.delete(request.key, consistency=request.consistency)
-        await self._network.state.flushed()
+        await self._state.delete(request.key, request.consistency)
         return op.DoneOp(request.id)
 
     async def _keys(self, request: op.KeysOp) -> Reply:
-        keys = await self._network.state.keys(request.prefix)
-        return op.KeyListOp(request.id, [key for key in keys if self._caller.may(Act.READ, key)])
+        return op.KeyListOp(request.id, await self._state.keys(request.prefix))
 
 
+_WATCHES: Final = (op.PresenceOp, op.WatchOp)
 _PERFORM: Final[Mapping[type, Callable[[Session, Any], Awaitable[Reply]]]] = {  # operations with an answer
     op.TokenOp: Session._renew,
     op.RequestOp: Session._request,
@@ -567,9 +584,12 @@ def _closing(iterator: AsyncIterator[T]) -> aclosing[AsyncGenerator[T]]:
     return aclosing(cast("AsyncGenerator[T]", iterator))
 
 
-def _value_op(number: int, found: DistributedState) -> op.ValueOp:
-    text, data = content_of(found.data)
-    return op.ValueOp(number, found.state_id, text, data, found.vector_clock)
+def _value_op(number: int, key: str, found: DistributedState | None, contents: Mapping[str, Any]) -> op.ValueOp:
+    """``found`` is the key's versioned value, and ``contents`` has its other kinds."""
+    others = {kind: for_json(each) for kind, each in contents.items() if kind != "versioned"} or None
+    if found is None:
+        return op.ValueOp(number, key, other=others)
+    return op.ValueOp(number, key, *content_of(found.data), found.vector_clock, others)
 
 
 def _id_of(line: Line) -> int | None:
@@ -589,3 +609,17 @@ def _id_of(line: Line) -> int | None:
 class _Numbered(Struct):
     id: int | None = None
     op: str = ""
+
+
+class _Waiting(Struct):
+    """What decides whether an op for the client may be sent."""
+
+    op: str
+    id: int | None = None
+    group: str | None = None
+    key: str = ""
+    seen: msgspec.Raw = msgspec.Raw()
+    other: msgspec.Raw = msgspec.Raw()
+
+
+_decode_waiting: Final = msgspec.json.Decoder(_Waiting).decode

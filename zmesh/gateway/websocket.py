@@ -10,6 +10,7 @@ import asyncio
 import logging
 import secrets
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,8 +20,8 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Route, WebSocketRoute
 from starlette.types import Message, Receive, Scope, Send
 
-from zmesh import Agent, NetworkError, NotJoined, UsageError
-from zmesh.gateway.access import Gateway, NotLetIn
+from zmesh import NetworkError, NotJoined, UsageError
+from zmesh.gateway.access import Gateway, address_of
 from zmesh.gateway.flow import BUFFER_BYTES, PublishedLines
 from zmesh.gateway.limits import MIB, TooMuch
 from zmesh.gateway.protocol import (
@@ -35,6 +36,7 @@ from zmesh.gateway.protocol import (
     Line,
     WelcomeOp,
 )
+from zmesh.gateway.rights import Door, NotLetIn
 from zmesh.gateway.session import MAX_OPEN, MOST_BYTES, UNACKNOWLEDGED, Session
 
 logger = logging.getLogger("zmesh.gateway")
@@ -47,7 +49,7 @@ CLOSE_S: Final = 1.0  # for telling a client why it is disconnected
 HELLO_S: Final = 10.0  # how long a new connection may take to send ``hello``
 MAX_SESSIONS: Final = 8000  # each can be an agent, and a node can have 10,000
 MAX_AWAY_BYTES: Final = 1024 * MIB  # waiting for disconnected clients
-CHECK_S: Final = 5.0  # between checks of the connections' tokens
+CHECK_S: Final = 5.0  # between checks whether the node has left, and how much waits for disconnected clients
 CLOSE_RESTART: Final = 1012  # the node has left the mesh, and may return
 CLOSE_WRONG: Final = 4400  # the client violated the protocol
 CLOSE_TOKEN: Final = 4401  # its token is invalid, expired or revoked
@@ -73,10 +75,9 @@ class Closing(Exception):
 class HeldSession:
     """A session with its name and its present connection."""
 
-    def __init__(self, name: str, session: Session, speaker: Agent | None) -> None:
+    def __init__(self, name: str, session: Session) -> None:
         self.name = name
         self.session = session
-        self.speaker = speaker  # the agent that sends for the client; None if the client has its own
         self.connection: Connection | None = None
         self.ending: asyncio.TimerHandle | None = None
 
@@ -86,7 +87,6 @@ class SessionTable:
 
     def __init__(self, gateway: Gateway, window_s: float = WINDOW_S) -> None:
         self.window_s = window_s
-        self._caller_with = gateway.caller
         self._network = gateway.network
         self._gateway = gateway
         self._held: dict[str, HeldSession] = {}
@@ -100,20 +100,15 @@ class SessionTable:
         """The name of the gateway's node."""
         return self._network.node_id
 
-    def check_joined(self) -> None:
-        """Raise ``NotJoined`` if the node has left the mesh."""
-        if not self._network.is_joined:
-            raise NotJoined("the gateway's node has left the mesh")
-
     async def open(self, hello: HelloOp, connection: Connection) -> tuple[HeldSession, bool]:
         """Continue a client's session, or start one. Returns it, and whether it was resumed. Raises ``Closing``."""
         held = self._held.get(hello.session)
         is_resumed = held is not None and held.session.codec is connection.codec
         if held is None or not is_resumed:
-            held = await self._begin(hello, connection.codec)
+            held = await self._begin(hello, connection)
         else:
             try:
-                held.session.show(hello.token)
+                held.session.show(hello.token, connection.address)
                 held.session.resume(hello.received)
             except NetworkError as error:
                 raise Closing.because(error) from None
@@ -127,26 +122,30 @@ class SessionTable:
             self._check_later()
         return held, is_resumed
 
-    async def _begin(self, hello: HelloOp, codec: Codec) -> HeldSession:
+    async def _begin(self, hello: HelloOp, connection: Connection) -> HeldSession:
+        session = None
+        try:
+            caller = self._gateway.caller(hello.token, Door.WEBSOCKET, connection.address)
+            self._gateway.load.count(caller.name)
+            self._make_room()
+            speaker = await self._gateway.agent_of(caller)
+            session = Session(self._gateway, caller, connection.address, speaker, connection.codec, self._published)
+            if hello.agent or hello.capabilities:
+                await session.be_agent(hello.capabilities, hello.metadata)
+        except NetworkError as error:
+            if session is not None:
+                await session.close()
+            raise Closing.because(error) from None
+        held = HeldSession(secrets.token_urlsafe(18), session)
+        self._held[held.name] = held
+        return held
+
+    def _make_room(self) -> None:
         if len(self._held) >= MAX_SESSIONS:
             if not self._away:
                 text = f"this gateway has {MAX_SESSIONS} clients: use another node's"
                 raise Closing(CLOSE_FULL, "TooManyClients", text)
             self._end(next(iter(self._away.values())))
-        try:
-            caller = self._caller_with(hello.token)
-            self._gateway.load.count(caller.name)
-            speaker = await self._gateway.agent_of(caller)
-            session = Session(self._gateway, hello.token, speaker, codec, self._published)
-            if hello.agent or hello.capabilities:
-                await session.be_agent(hello.capabilities, hello.metadata)
-        except NetworkError as error:
-            raise Closing.because(error) from None
-        held = HeldSession(secrets.token_urlsafe(18), session, None if session.agent_id else speaker)
-        if held.speaker is not None:
-            self._gateway.held[held.speaker.agent_id] += 1
-        self._held[held.name] = held
-        return held
 
     def leave(self, held: HeldSession, connection: Connection, *, is_final: bool) -> None:
         """Handle the end of a connection. The session waits for the next one, unless the client has left."""
@@ -170,8 +169,6 @@ class SessionTable:
         held.connection = None
         self._away.pop(held.name, None)
         del self._held[held.name]
-        if held.speaker is not None:
-            self._gateway.release(held.speaker)
         ending = self._gateway.tasks.spawn(held.session.close())
         self._endings.add(ending)
         ending.add_done_callback(self._endings.discard)
@@ -192,15 +189,13 @@ class SessionTable:
         self._checking = None
         if self._held:
             self._check_later()
-            self._gateway.tasks.spawn(self._check(), "checking the tokens of sessions")
+            self._gateway.tasks.spawn(self._check(), "checking the sessions")
 
     async def _check(self) -> None:
-        """Close the connections whose token has expired, was revoked, or no longer allows their operations."""
-        connections = [held.connection for held in self._held.values() if held.connection is not None]
-        for connection in connections:
-            connection.check()
         if not self._network.is_joined:
             for held in list(self._held.values()):
+                if held.connection is not None:
+                    held.connection.close_soon(Closing.because(NotJoined("the gateway's node has left the mesh")))
                 self._end(held)
         waiting = sum(held.session.buffer.size for held in self._away.values())
         while waiting > MAX_AWAY_BYTES:
@@ -212,11 +207,13 @@ class SessionTable:
 class Connection:
     """One WebSocket connection."""
 
-    def __init__(self, table: SessionTable, codec: Codec, token: str, receive: Receive, send: Send) -> None:
+    def __init__(
+        self, table: SessionTable, codec: Codec, token: str, address: str, receive: Receive, send: Send
+    ) -> None:
         """``token`` is that of the HTTP request, if it had one."""
         self.codec = codec
+        self.address = address
         self._token = token
-        self._session: Session | None = None
         self._table = table
         self._receive = receive
         self._send = send
@@ -264,18 +261,16 @@ class Connection:
         hello.token = hello.token or self._token
         return hello
 
-    def check(self) -> None:
-        """Close the connection if its token no longer allows it."""
-        if self._session is not None:
-            try:
-                self._table.check_joined()
-                self._session.show()
-            except NetworkError as error:
-                self.close_soon(Closing.because(error))
+    def _check_token(self, session: Session) -> None:
+        """Close the connection if its token has ended. The session waits for a new one."""
+        try:
+            session.caller.check_valid()
+        except NotLetIn as error:
+            self.close_soon(Closing.because(error))
 
     async def _serve(self, held: HeldSession, *, is_resumed: bool) -> None:
         """Welcome the client, and serve it. Raises ``Closing``, and ``OSError`` if the client has disconnected."""
-        self._session = session = held.session
+        session = held.session
         welcome = WelcomeOp(
             VERSION,
             held.name,
@@ -286,13 +281,15 @@ class Connection:
             Limits(MAX_OPEN, MAX_PAYLOAD_BYTES, UNACKNOWLEDGED, self._table.window_s, BUFFER_BYTES),
             session.expires_in_s,
         )
+        stop_listening = session.caller.listen(partial(self._check_token, session))
         try:
             await self._send(self.codec.message([self.codec.encode(welcome)]))
-            session.buffer.connect(self._send)
+            session.buffer.connect(self._send, session.caller.is_valid)
             self._reading = asyncio.ensure_future(self._read(session))
             if self._closing is None:  # it may have been closed during the welcome
                 await asyncio.wait((self._reading,))
         finally:
+            stop_listening()
             session.buffer.disconnect(self._send)
             if self._reading is not None:
                 self._reading.cancel()
@@ -307,6 +304,8 @@ class Connection:
                 if session.buffer.size > MOST_BYTES + BUFFER_BYTES:
                     text = "this client sends requests, but does not read or acknowledge the answers"
                     raise Closing(CLOSE_SLOW, "BufferFull", text)
+            except NotLetIn as error:
+                raise Closing.because(error) from None
             except (UsageError, Closing) as error:
                 self._is_final = True
                 raise error if isinstance(error, Closing) else Closing.because(error) from None
@@ -336,7 +335,7 @@ class Endpoint:
         codec = CODECS[offered[0] if offered else JSON_PROTOCOL]
         token = connection.headers.get("authorization", "").partition(" ")[2].strip()
         await send({"type": "websocket.accept", "subprotocol": offered[0] if offered else None})
-        await Connection(sessions, codec, token, receive, send).run()
+        await Connection(sessions, codec, token, address_of(connection), receive, send).run()
 
 
 def _static(name: str, media_type: str) -> Route:
