@@ -86,7 +86,8 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
         "BroadcastSigner Unsealed WebAuthority",
         "Taking machines out, and sharing the authority": "Administration Outcome UnknownNode Ruling Standing "
         "revocations key_label Rulings AuthorityPart",
-        "Who may do what": "read_policy Policy Party Grant Act ask_policy parse_sentence is_named PolicySentence "
+        "Who may do what": "read_policy compare_policies "
+        "Policy Party Grant Act ask_policy parse_sentence is_named PolicySentence "
         "PolicyAnswer PolicyError PolicyProblem PolicyStatus NodePolicy Refusal PolicyOrder Actor",
         "The audit log": "AuditFiles AuditEntry AuditEvent AuditVerdict AuditProblem acting_user note_at_once "
         "AuditQuery AuditFindings LogEnd LineBox",

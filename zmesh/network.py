@@ -35,7 +35,7 @@ from zmesh.planes import Planes
 from zmesh.process.loop import finished
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import EventStream, Registry
-from zmesh.security import Act, PolicyAnswer, PolicySentence, PolicyStatus
+from zmesh.security import Act, PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus
 from zmesh.security.administration import Outcome
 from zmesh.security.audit import AuditEvent, AuditFindings, AuditQuery
 from zmesh.security.audit_check import AuditVerdict
@@ -468,16 +468,24 @@ class AgentNetwork:
     async def apply_policy(self, text: bytes, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
         """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.
 
-        ``text`` is the content of a ``policy.toml``. With ``observe``, nodes refuse nothing, and count what they would
-        refuse. Returns once all nodes that enforce policies have the policy, or after ``timeout_s``; the result lists
-        the nodes that have it. Raises ``PolicyError``, ``KeystoreError`` if this machine has no share in the authority,
-        ``NotJoined``.
+        ``text`` is the content of a ``policy.toml``. With ``observe``, the policy in force stays, and nodes count what
+        this one would decide otherwise; an empty text ends that, and so does applying a policy. Returns once all nodes
+        that enforce policies have the policy, or after ``timeout_s``; the result lists the nodes that have it. Raises
+        ``PolicyError``, ``KeystoreError`` if this machine has no share in the authority, ``NotJoined``.
         """
         return await self._own.apply_policy(text, is_observed=observe, timeout_s=timeout_s)
 
     async def policy_status(self) -> PolicyStatus:
         """The policy in force, the nodes that have it, and what they have refused since. Raises ``NotJoined``."""
         return await (await self._own_with_news()).policy.status()
+
+    async def policy_history(self) -> list[PolicyOrder]:
+        """The last 50 policies that were in force, the present one first. To go back, apply the text of one.
+
+        This machine has those that it has enforced. The nodes that are up add theirs, if the policy lets this one
+        ``administer``. Raises ``KeystoreError``, ``NotJoined``.
+        """
+        return await (await self._own_with_news()).policy.history()
 
     def authority(self) -> list[AuthorityMember]:
         """List the nodes that hold the mesh authority, as far as this node knows, and whether they run.

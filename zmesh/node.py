@@ -159,7 +159,7 @@ class Node:
             self.auditor.control_notice,
             self._partitions,
         )
-        self.policy = MeshPolicy(self.plane, self.registry, self.messenger, self._link_to, self._planes.policy())
+        self.policy = MeshPolicy(self.plane, self.registry, self.messenger, self._link_to, lambda: self._rulings)
         self.pairing = self._make_pairing()
         self._search: Search | None = None
         self._peer_cache: PeerCache | None = None
@@ -393,6 +393,7 @@ class Node:
 
     async def start(self, addresses: Sequence[str]) -> None:
         """Start serving, and looking for other nodes."""
+        await self.policy.start(self._planes.policy())
         identity, self._addresses = self._identity, addresses
         self.record = self.record.changed(
             strong=self.shared.part,

@@ -23,7 +23,7 @@ async def test_each_refusal_is_written_once_also_when_a_new_policy_starts_the_co
             node.access.count_refusal("phone", "read door", count)
             node.auditor.summarize()
         await desk.apply_policy(OPEN, observe=True)
-        node.access.count_refusal("phone", "read door", 1)
+        node.access.count_refusal("phone", "read door", 1, observed="refuses")
         node.access.count_refusal("phone", "read diary", 1, is_logged=True)
     found = [
         (each.who, each.target, each.count, each.outcome) for each in written(tmp_path, AuditEvent.REQUEST_REFUSED)

@@ -183,7 +183,7 @@ def test_a_new_policy_starts_new_counts_and_is_announced(mesh):
     mesh.access.count_refusal("phone/2", "ask map", 3, is_logged=True)
     mesh.access.count_refusal("phone/3", "ask map", 1)
     assert mesh.access.refusals() == [Refusal("phone", "ask map", 4)]
-    assert mesh.access.logged_elsewhere == {("phone", "ask map"): 3}
+    assert mesh.access.logged_elsewhere == {("phone", "ask map", ""): 3}
     mesh.access.install(POLICY)
     assert (mesh.access.refusals(), mesh.access.logged_elsewhere, announced) == ([], {}, [POLICY])
 
@@ -279,7 +279,10 @@ def test_an_observed_policy_wants_nothing_sealed(mesh):
     mesh.access.check_sealed("secrets/door", b"open")
     mesh.access.check_publish_openly("alarms.fire")
     assert mesh.access.may_publish_openly("hub", "alarms.fire")
-    assert mesh.access.refusals() == [Refusal("hub", "publish to alarms.fire", 1)]
+    assert mesh.access.refusals() == [
+        Refusal("here", "write secrets/door unsealed", 1),
+        *(Refusal(node, "publish to alarms.fire unsealed", 1) for node in ("here", "hub")),
+    ]
 
 
 STATE = read_policy(

@@ -478,6 +478,8 @@ class Maintenance:
         self._settling_s = settling_s
         self._since: float | None = None
         self._draining: dict[asyncio.Future[None], None] = {}
+        self._is_announced = False
+        plane.runtime.access.on_suspension.append(self._update)
 
     def set(self, is_on: bool) -> None:
         """Announce that this node wants no new work, or that it wants work again. Raises ``UsageError``."""
@@ -485,6 +487,13 @@ class Maintenance:
             raise UsageError(f"maintenance is True or False, not {is_on!r:.100}")
         if is_on is not (self._since is not None):
             self._since = self._runtime.loop.time() if is_on else None
+            self._update()
+
+    def _update(self) -> None:
+        """A node that lets nothing in, since its audit log fails, is in maintenance too: others must not choose it."""
+        is_on = self._since is not None or self._runtime.access.is_suspended
+        if is_on is not self._is_announced:
+            self._is_announced = is_on
             self._announce(is_on)
             if is_on:
                 self._runtime.tasks.spawn(self._coordination.rest())

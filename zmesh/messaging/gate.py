@@ -18,7 +18,6 @@ from zmesh.messaging.mailbox import UNKNOWN_S, Creditor
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.requests import REFUSED
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.security.access import SUSPENDED, explain_refused_message
 from zmesh.wire.data import Kind, Run
 
 QUEUED: Final = Kind.QUEUED
@@ -92,16 +91,15 @@ class MessageGate:
             return True  # the requests before it were judged
         if run.kind is not QUEUED:
             return self._access.may_send(node_id, run.from_agent, run.to_agent, max(1, len(run.payloads)))
-        groups = [payload.partition(b"\0")[0].decode("utf-8", "replace") for payload in run.payloads]
+        groups = list(map(_group_of, run.payloads))
         verdicts = [self._access.may_publish(node_id, group, run.from_agent) for group in groups]
         if None in verdicts:
             return None
         return all(verdicts) and all(self._access.may_publish_openly(node_id, group) for group in groups)
 
     def _refuse(self, outbox: Outbox, run: Run, first: int) -> None:
-        text = explain_refused_message(outbox.origin.node_id, run.to_agent)
-        if self._access.is_suspended:
-            text = SUSPENDED
+        group = _group_of(run.payloads[0]) if run.kind is QUEUED and run.payloads else None
+        text = self._access.explain_message(outbox.origin.node_id, run.from_agent, run.to_agent, group)
         self._undeliverable.refuse(outbox, run, first, LossCause.REFUSED, REFUSED, text)
 
     def _review(self, now: float) -> None:
@@ -125,3 +123,7 @@ class MessageGate:
                     tell()
             if not waiting:
                 del self._waiting[key]
+
+
+def _group_of(queued: bytes) -> str:
+    return queued.partition(b"\0")[0].decode("utf-8", "replace")

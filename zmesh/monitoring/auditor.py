@@ -28,9 +28,11 @@ from zmesh.monitoring.witness import Witness
 from zmesh.planes import NodeCredentials
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
+from zmesh.security.access import REFUSES
 from zmesh.security.administration import key_label
 from zmesh.security.audit import AuditEntry, AuditEvent, AuditLog, LogEnd
 from zmesh.security.audit_check import AuditVerdict, check_log
+from zmesh.security.policy.observed import texts_of
 
 logger = logging.getLogger("zmesh.audit")
 
@@ -99,7 +101,7 @@ class Auditor:
         self._written: Counter[str] = Counter()  # by kind: the incidents that the entries cover
         self._counts: Mapping[str, int] = {}  # the result of ``counted`` at the last review
         # by node and request: the refusals of the policy that the entries cover
-        self._refused: Counter[tuple[str, str]] = Counter()
+        self._refused: Counter[tuple[str, str, str]] = Counter()
         self._impostors: Counter[tuple[str, int]] = Counter()
         self.doors = DoorRefusals()
         self._review_at = 0.0
@@ -154,9 +156,9 @@ class Auditor:
             self.note(AuditEvent.CONNECTION_REFUSED, notice.node_id, outcome="refused", rule="revoked", detail=reason)
         elif isinstance(notice, PolicyNotice):
             order = notice.order
-            digest = hashlib.blake2b(order.text, digest_size=16).hexdigest()
-            what = "is observed" if order.is_observed else "is in force" if order.text else "allows everything"
-            detail = f"{what}; {len(order.text)} bytes, BLAKE2b {digest}"
+            texts = zip(("is in force", "is observed"), texts_of(order), strict=True)
+            detail = "; beside it, another ".join(f"{what}; {_digest_of(text)}" for what, text in texts if text)
+            detail = detail or f"allows everything; {_digest_of(b'')}"
             self.note(AuditEvent.POLICY_APPLIED, order.by, f"policy {order.number}", outcome="allowed", detail=detail)
 
     def _peer(self, notice: PeerNotice) -> None:
@@ -229,13 +231,13 @@ class Auditor:
                 self._written[kind] = total
                 detail = "more refusals, from sources that earlier entries name, or that were too many to name"
                 self.note(AuditEvent.CONNECTION_REFUSED, count=more, outcome="refused", rule=kind, detail=detail)
-        refused = Counter({(each.node, each.what): each.count for each in self._runtime.access.refusals()})
+        refused = Counter({(one.node, one.what, one.observed): one.count for one in self._runtime.access.refusals()})
         refused -= self._runtime.access.logged_elsewhere
-        is_observing = self._runtime.access.is_observing
         for key, total in refused.items():
             before = self._refused[key]
             if total != before:  # it is lower if a new policy has reset the counter
                 more = total - before if total > before else total
+                is_observing = self._runtime.access.is_observing or key[2] == REFUSES
                 outcome = "allowed" if is_observing else "refused"
                 rule = "no line of the policy allows it" + (", which is only observed" if is_observing else "")
                 self.note(AuditEvent.REQUEST_REFUSED, key[0], key[1], count=more, outcome=outcome, rule=rule)
@@ -334,3 +336,7 @@ class Auditor:
 
         self._log.call_with_end(hand_over)
         return await self.witness.have_countersigned(await ended)
+
+
+def _digest_of(text: bytes) -> str:
+    return f"{len(text)} bytes, BLAKE2b {hashlib.blake2b(text, digest_size=16).hexdigest()}"

@@ -24,7 +24,8 @@ from zmesh.security.certificates import (
     show_time,
 )
 from zmesh.security.keys import parse_fingerprint, show_fingerprint
-from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
+from zmesh.security.policy.file import MAX_PROBLEMS, PolicyError, PolicyProblem, read_policy
+from zmesh.security.policy.observed import join_texts, split_text, texts_of
 from zmesh.security.policy.order import PolicyOrder, sign_policy
 from zmesh.security.policy.rules import Policy
 from zmesh.security.rulings import Rulings, encode_ruling, signed_part
@@ -188,15 +189,24 @@ class Administration:
     def put_policy(self, text: bytes, present: Collection[str], now_ms: int, *, is_observed: bool) -> PolicyOrder:
         """Put a policy in force, or none if the text is empty. ``present`` has the names of the nodes that are up.
 
-        Its number is a time, so that a machine that was offline cannot make a later policy with a lower number. Raises
-        ``PolicyError``.
+        With ``is_observed``, the policy in force stays, and this one is observed beside it, or none if the text is
+        empty. Raises ``PolicyError``.
+
+        The number of a new policy is a time, so that a machine that was offline cannot make a later policy with a lower
+        number. Observing adds only 1, so that it never brings back a policy that another machine has replaced.
         """
+        text = split_text(text)[0]  # earlier versions show the observed policy as a part of the file
         if text:
             self._check_nodes(read_policy(text), present)
         known = self._rulings.policy
-        number = max(now_ms, known.order.number + 1 if known is not None else 1)
+        number = known.order.number + 1 if known is not None else 1
+        if not is_observed:
+            number = max(now_ms, number)
+        elif in_force := texts_of(known.order)[0] if known is not None else b"":
+            text, is_observed = join_texts(in_force, text) if text else in_force, False
         by = self._own[0] if self._own else ""
-        return self._sign_policy(PolicyOrder(self._authority.mesh_id, number, text, is_observed, by, now_ms))
+        order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), by, now_ms)
+        return self._sign_policy(order)
 
     def _check_nodes(self, policy: Policy, present: Collection[str]) -> None:
         """Raise ``PolicyError`` if the policy names a machine that never joined.
@@ -206,15 +216,14 @@ class Administration:
         if self._authority.share is not None:
             return  # it does not know all machines that other holders have admitted
         known = self._authority.names() | self._rulings.members().keys() | set(present)
+        unknown = [(party, node) for party in policy.parties.values() for node in party.nodes if node not in known]
         problems = [
             PolicyProblem(
                 party.line,
                 f"[{party.name}] names the machine {node!r}, which never joined{nearest(node, known)}. Let it join "
                 "first: until then, any machine that joins could take that name",
             )
-            for party in policy.parties.values()
-            for node in party.nodes
-            if node not in known
+            for party, node in unknown[:MAX_PROBLEMS]
         ]
         if problems:
             raise PolicyError("policy.toml", problems)

@@ -46,6 +46,7 @@ from zmesh.security.keystore import (
     default_node_name,
 )
 from zmesh.security.pairing import parse_code
+from zmesh.security.policy.changes import compare_policies
 from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.policy.rules import Act, Actor, Grant, Party, Policy
@@ -121,6 +122,7 @@ __all__ = [
     "WebAuthority",
     "acting_user",
     "ask_policy",
+    "compare_policies",
     "default_node_name",
     "fingerprint_of",
     "is_named",

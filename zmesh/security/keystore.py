@@ -2,6 +2,7 @@
 
     HOME/MESH/mesh.msgpack     the mesh's name, the authority's public key and the gate key, as every member has them
     HOME/MESH/rulings.msgpack  revocations, shares in the authority, and the policy
+    HOME/MESH/policies/        the policies that were in force here
     HOME/MESH/members.msgpack  certificates of the known machines
     HOME/MESH/authority/       only on machines that hold the authority
         key.msgpack            the founding key: only where the mesh was founded, or the key was restored
@@ -97,6 +98,7 @@ from zmesh.security.keys import (
     write_private,
     z85_decode,
 )
+from zmesh.security.policy.observed import split_text
 from zmesh.security.rulings import Rulings
 from zmesh.security.tls_certificates import is_local
 from zmesh.storage.reserve import HEADROOM_BYTES, keep_shared_reserve, spare_bytes
@@ -155,9 +157,9 @@ class Keystore:
         return self._rulings
 
     def policy(self) -> bytes:
-        """The text of the newest policy that this machine knows; empty if everything is allowed."""
+        """The text of the policy in force, as far as this machine knows; empty if everything is allowed."""
         policy = self.rulings().policy
-        return policy.order.text if policy is not None else b""
+        return split_text(policy.order.text)[0] if policy is not None else b""
 
     def open_rulings(self) -> Rulings:
         """A new object with the rulings, for a running node, which has to notice changes of the file."""

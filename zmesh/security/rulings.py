@@ -10,6 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -30,6 +31,7 @@ from zmesh.core.trust import AUTHORITY_ROLE, CertificateRefused
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.certificates import LOCK_TIMEOUT_S, decode_chain, encode_chain, is_genuine, prove
 from zmesh.security.keys import FileLock, StoredRecord, explained, is_there, load, save
+from zmesh.security.policy.history import PolicyHistory
 from zmesh.security.policy.order import POLICY_HEADER, SignedPolicy, read_signed_policy
 
 # part of what is signed, so that a signature for another purpose is not valid here
@@ -134,6 +136,7 @@ class Rulings:
         self._lock = threading.Lock()
         self._book = RulingBook()
         self.policy: SignedPolicy | None = None
+        self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
         self._members: dict[str, bytes] = {}  # by machine: the certificate that was noted last
         self._seen: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
         self.refresh()
@@ -225,16 +228,26 @@ class Rulings:
         """Add a policy, unless a newer one is known, or its signer has lost its share in the authority."""
         if self.policy is not None and data == self.policy.data:
             return False
-        policy = read_signed_policy(
-            data, self._mesh_id, lambda certificate: signer_of(certificate, self._mesh_id, self._authority_public)
-        )
+        policy = self.read_policy(data)
         with self._lock:
             if policy.signer is not None and not self._book.is_authority(policy.signer):
                 return False
             if self.policy is not None and policy.rank() <= self.policy.rank():
                 return False
             self.policy = policy
+            self.history.note(policy)
             return True
+
+    def read_policy(self, data: bytes) -> SignedPolicy:
+        """Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""
+        return read_signed_policy(
+            data, self._mesh_id, lambda certificate: signer_of(certificate, self._mesh_id, self._authority_public)
+        )
+
+    def is_authority(self, signer: KeyNames | None) -> bool:
+        """Whether what this signer signs counts now. None is the founding key."""
+        with self._lock:
+            return signer is None or self._book.is_authority(signer)
 
     def refresh(self) -> tuple[bytes, ...]:
         """Read what another process has stored. Returns the new rulings. Costs a ``stat`` if nothing has changed.
@@ -269,6 +282,8 @@ class Rulings:
             self._read()  # changes that another process has stored meanwhile
             save(self._path, RulingsFile(self.data()))
             self._seen = _stamp(self._path.stat())
+            with suppress(KeystoreError):  # tried again with the next ruling; other machines have the history too
+                self.history.store()
         finally:
             lock.release()
 

@@ -47,7 +47,7 @@ class WeakGuard:
     @property
     def is_open(self) -> bool:
         """Whether every node may do everything: there is no policy, or it is only observed."""
-        return self._access.policy is None or self._access.is_observing
+        return self._access.enforced is None
 
     def policy_changed(self, keepers: Iterable[str]) -> None:
         """Let the nodes that held copies until now hand them over for ``HAND_OVER_S``."""

@@ -406,12 +406,20 @@ class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
 
 MAX_REFUSALS: Final = 100  # in one report
+MAX_POLICIES: Final = 64  # of a history, in one report
 
 
 class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node for the policy that it enforces. Only for nodes whose record has ``has_policies``."""
 
     ticket: _Number
+    # Earlier versions ignore the following fields, and those behind ``refusals`` in the next two notes.
+    wants_history: bool = False
+    wanted: _Number = 0  # the number of a policy in the history
+
+
+_Refusals = Annotated[list[tuple[_NodeName, _Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
+_OwnRefusals = Annotated[list[tuple[_Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
 
 
 class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7):
@@ -419,14 +427,20 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
 
     ticket: _Number
     number: _Number
-    refusals: Annotated[list[tuple[_NodeName, _Detail, _Number]], Meta(max_length=MAX_REFUSALS)] = []
+    refusals: _Refusals = []
+    would_refuse: _Refusals = []  # allowed, unlike by the policy that is observed beside the one in force
+    would_allow: _Refusals = []  # refused, unlike by that policy
+    history: Annotated[list[_Number], Meta(max_length=MAX_POLICIES)] = []
+    wanted: bytes = b""  # as it was signed
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):
     """What the policy with this number has refused the sender's machine, from a node that leaves: acts and counts."""
 
     number: _Number
-    refusals: Annotated[list[tuple[_Detail, _Number]], Meta(max_length=MAX_REFUSALS)]
+    refusals: _OwnRefusals
+    would_refuse: _OwnRefusals = []
+    would_allow: _OwnRefusals = []
 
 
 # Checkpoints: the ends of audit logs, which nodes countersign for each other. One has at most 4,096 bytes, usually 700.

@@ -201,10 +201,10 @@ class Subscriptions:
 
     def policy_changed(self) -> None:
         """Ask again for the groups that a policy had forbidden: their publishers have ended the subscriptions."""
-        forbids = self._runtime.access.forbids
+        may = self._runtime.access.may_here
         for peer in self.peers.values():
             for feed in peer.feeds.values():
-                if feed.origin.group is not None and forbids(Act.SUBSCRIBE, feed.origin.group):
+                if feed.origin.group is not None and not may(Act.SUBSCRIBE, feed.origin.group):
                     feed.was_forbidden = True
             if any(feed.was_forbidden for feed in peer.feeds.values()):
                 peer.ask_again()

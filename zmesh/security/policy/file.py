@@ -20,7 +20,8 @@ import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from difflib import get_close_matches
-from typing import Any, Final
+from itertools import takewhile
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 
@@ -30,13 +31,12 @@ from zmesh.security.policy.rules import (
     ANYTHING,
     EVERYONE,
     NODE_ACTS,
+    STATE_ACTS,
     Act,
-    Actor,
     Grant,
     Party,
+    PatternIndex,
     Policy,
-    covers,
-    overlaps,
     words_of,
 )
 from zmesh.security.policy.sentences import KEYS, example_problem, nearest_name, parse_sentence, target_problem
@@ -131,6 +131,7 @@ _SYNTAX_ADVICE: Final = (  # by a pattern that the line matches
 
 
 Path = tuple[str, ...]
+T = TypeVar("T")
 
 _TOKENS: Final = re.compile(
     r"""(?P<newline>\n)|(?P<comment>\#[^\n]*)
@@ -411,17 +412,22 @@ class _Reader:
 
     # -- undefined names -----------------------------------------------------------------------------------------------
 
+    def _while_few_problems(self, items: Iterable[T]) -> Iterator[T]:
+        """End a check when it has found as many problems as are shown: the advice for each searches all names."""
+        enough = len(self.problems) + MAX_PROBLEMS
+        return takewhile(lambda _: len(self.problems) < enough, items)
+
     def _check_names(self) -> None:
-        known = [*self._parties, EVERYONE]
-        offered = [words_of(Act.OFFER, grant.target) for grant in self._grants if grant.act is Act.OFFER]
+        known = dict.fromkeys((*self._parties, EVERYONE))
         names = [grant.target for grant in self._grants if grant.act is Act.OFFER]
-        for grant in self._grants:
+        offered = PatternIndex(words_of(Act.OFFER, name) for name in names)
+        for grant in self._while_few_problems(self._grants):
             party = self._parties.get(grant.party)
             if grant.act is Act.SEND and grant.target not in known:
                 text = (
                     f"no party is called {grant.target!r}{nearest_name(grant.target, known)}: define [{grant.target}]"
                 )
-            elif grant.act is Act.ASK and not any(overlaps(words_of(Act.ASK, grant.target), each) for each in offered):
+            elif grant.act is Act.ASK and next(offered.overlapping(words_of(Act.ASK, grant.target)), None) is None:
                 text = f"{_nobody_offers(grant.target, names)}, so that nobody can be asked"
             elif grant.act in NODE_ACTS and party is not None and party.capabilities:
                 text = (
@@ -432,8 +438,8 @@ class _Reader:
                 continue
             self.problems.append(PolicyProblem(grant.line, text))
         for party in self._parties.values():
-            for number, name in enumerate(party.capabilities):
-                if not any(covers(each, words_of(Act.OFFER, name)) for each in offered):
+            for number, name in self._while_few_problems(enumerate(party.capabilities)):
+                if offered.covering(words_of(Act.OFFER, name)) is None:
                     text = f"{_nobody_offers(name, names)}, so that nobody would belong to [{party.name}]"
                     self._complain((party.name, "capabilities", str(number)), text)
 
@@ -448,15 +454,8 @@ class _Reader:
 
     def _check_keepers(self, policy: Policy) -> None:
         """Check that some machine may read and write everything, and so can hold shared state and locks."""
-        uses = [grant for grant in policy.grants if grant.act in (Act.READ, Act.WRITE, Act.LOCK)]
-        named = [Actor(node) for party in policy.parties.values() for node in party.nodes]
-        named += [Actor("", (role,)) for party in policy.parties.values() for role in party.roles]
-        keepers = (
-            actor
-            for actor in (Actor(""), *named)
-            if all(policy.find(actor, act, ANYTHING) is not None for act in (Act.READ, Act.WRITE))
-        )
-        if uses and next(keepers, None) is None:
+        uses = [grant for grant in policy.grants if grant.act in STATE_ACTS]
+        if uses and not policy.has_keeper:
             text = (
                 f"no machine could store what {uses[0].party} may {uses[0].act}: give the machines that should store "
                 'the shared state may.read = [">"] and may.write = [">"]'
@@ -464,7 +463,7 @@ class _Reader:
             self.problems.append(PolicyProblem(uses[0].line, text))
 
     def _check_examples(self, policy: Policy) -> None:
-        for line, text in self._examples:
+        for line, text in self._while_few_problems(self._examples):
             try:
                 example = parse_sentence(text, policy, line)
             except UsageError as error:

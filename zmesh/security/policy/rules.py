@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import enum
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from itertools import chain
 from typing import Final
 
 from msgspec import Struct
@@ -39,6 +41,7 @@ class Act(enum.StrEnum):
 
 
 GROUP_ACTS: Final = (Act.PUBLISH, Act.SUBSCRIBE)
+STATE_ACTS: Final = (Act.READ, Act.WRITE, Act.LOCK)
 NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)  # granted to nodes alone, since an agent's capabilities depend on OFFER
 
 
@@ -130,39 +133,66 @@ def is_pattern(words: Words) -> bool:
     return ONE in words or words[-1] == REST
 
 
+def pattern_below(prefix: str) -> str:
+    """The narrowest pattern that matches all keys with a prefix: ``rooms/>`` for ``rooms/`` and for ``rooms/ha``."""
+    return prefix[: max(prefix.rfind("."), prefix.rfind("/")) + 1] + ANYTHING
+
+
+class PatternIndex:
+    """Names and patterns, indexed by each of their words, so that a search compares only a few of them."""
+
+    def __init__(self, patterns: Iterable[Words]) -> None:
+        self._patterns = list(patterns)
+        self._with: dict[tuple[int, str], list[int]] = {}  # by position and word: the numbers of the patterns
+        for number, words in enumerate(self._patterns):
+            for at in range(0, len(words), 2):
+                self._with.setdefault((at, words[at]), []).append(number)
+
+    def covering(self, wanted: Words) -> int | None:
+        """The number of a pattern that matches all that ``wanted`` matches."""
+        return next((number for number in self._candidates(wanted) if covers(self._patterns[number], wanted)), None)
+
+    def overlapping(self, wanted: Words) -> Iterator[int]:
+        """The numbers of the patterns that have a name in common with ``wanted``."""
+        return (number for number in self._candidates(wanted) if overlaps(self._patterns[number], wanted))
+
+    def _candidates(self, wanted: Words) -> Iterable[int]:
+        """The patterns that fit the rarest word."""
+        best: tuple[Sequence[int], ...] = (range(len(self._patterns)),)
+        ended: list[Sequence[int]] = []  # those that have their ``>`` here or before
+        for at in range(0, len(wanted), 2):
+            if rest := self._with.get((at, REST)):
+                ended.append(rest)
+            if wanted[at] not in (ONE, REST):
+                fitting = (self._with.get((at, wanted[at]), ()), self._with.get((at, ONE), ()), *ended)
+                best = min(fitting, best, key=lambda lists: sum(map(len, lists)))
+        return chain(*best)
+
+
 # -- decisions ---------------------------------------------------------------------------------------------------------
 
 MAX_REMEMBERED: Final = 10_000  # actors and decisions, a few MB; an attacker who invents names can only clear the cache
 
 
-class _Rights:
-    """What one actor may do: all grants of the parties that it belongs to."""
+class Grants:
+    """Some grants of one act, and the search among them."""
 
-    __slots__ = ("_named", "_patterns", "acts")
+    __slots__ = ("_act", "_index", "all")
 
-    def __init__(self, grants: Iterable[Grant]) -> None:
-        self._named: dict[tuple[Act, str], Grant] = {}
-        self._patterns: dict[tuple[Act, str], list[tuple[Words, Grant]]] = {}  # by act and first word
-        self.acts: set[Act] = set()
-        for grant in grants:
-            self.acts.add(grant.act)
-            words = words_of(grant.act, grant.target)
-            if is_pattern(words):
-                self._patterns.setdefault((grant.act, words[0]), []).append((words, grant))
-            else:
-                self._named.setdefault((grant.act, grant.target), grant)
+    def __init__(self, act: Act, grants: Iterable[Grant]) -> None:
+        self.all, self._act = list(grants), act
+        self._index = PatternIndex(words_of(act, grant.target) for grant in self.all)
 
-    def find(self, act: Act, target: str) -> Grant | None:
-        if (named := self._named.get((act, target))) is not None:
-            return named
-        if act is Act.SEND:  # every party is a part of everyone
-            return self._named.get((act, EVERYONE))
-        words = words_of(act, target)
-        for first in (words[0], ONE, REST):
-            for pattern, grant in self._patterns.get((act, first), ()):
-                if covers(pattern, words):
-                    return grant
-        return None
+    def covering(self, target: str) -> Grant | None:
+        """A grant that allows all that the target matches."""
+        number = self._index.covering(words_of(self._act, target))
+        if number is None and self._act is Act.SEND:  # every party is a part of everyone
+            number = self._index.covering((EVERYONE,))
+        return None if number is None else self.all[number]
+
+    def overlapping(self, target: str) -> Iterator[Grant]:
+        """The grants that allow some of what the target matches."""
+        return (self.all[number] for number in self._index.overlapping(words_of(self._act, target)))
 
 
 class Policy:
@@ -191,7 +221,23 @@ class Policy:
         # groups whose messages must be sealed
         self.sealed_groups = tuple(words_of(Act.PUBLISH, pattern) for pattern in sealed_groups)
         self.needs_audit = needs_audit  # whether ``when-audit-fails = "refuse"``
-        self._rights: dict[Actor, _Rights] = {}
+        self._sealed, self._sealed_groups = PatternIndex(self.sealed), PatternIndex(self.sealed_groups)
+        self._offers = Grants(Act.OFFER, (grant for grant in self.grants if grant.act is Act.OFFER))
+        granted: dict[tuple[str, Act], list[Grant]] = {}
+        for grant in self.grants:
+            granted.setdefault((grant.party, grant.act), []).append(grant)
+        self._granted = {key: Grants(key[1], found) for key, found in granted.items()}
+        self._listing: dict[tuple[str, str], list[tuple[int, Party]]] = {}  # by list and name, with their places
+        for at, party in enumerate(self.parties.values()):
+            for kind, names in (
+                ("party", (party.name,)),
+                ("node", party.nodes),
+                ("role", party.roles),
+                ("capability", party.capabilities),
+            ):
+                for name in names if party.name != EVERYONE else ():
+                    self._listing.setdefault((kind, name), []).append((at, party))
+        self._rights: dict[tuple[Actor, Act], list[Grants]] = {}
         self._decisions: dict[tuple[Actor, Act, str], Grant | None] = {}
         self._messages: dict[tuple[Actor, Actor], Grant | None] = {}
 
@@ -209,28 +255,46 @@ class Policy:
         try:
             return self._decisions[key]
         except KeyError:
-            found = self._rights_of(actor).find(act, target)
+            found = next(filter(None, (each.covering(target) for each in self._rights_of(actor, act))), None)
             _remember(self._decisions, key, found)
             return found
 
     def needs_seal(self, key: str) -> bool:
         """Whether the value of a key must be sealed."""
-        return bool(self.sealed) and any(covers(pattern, words_of(Act.WRITE, key)) for pattern in self.sealed)
+        return bool(self.sealed) and self._sealed.covering(words_of(Act.WRITE, key)) is not None
 
     def needs_sealed_messages(self, group: str) -> bool:
         """Whether messages to a group must be sealed."""
-        return any(covers(pattern, words_of(Act.PUBLISH, group)) for pattern in self.sealed_groups)
+        return bool(self.sealed_groups) and self._sealed_groups.covering(words_of(Act.PUBLISH, group)) is not None
 
     def allows_some(self, actor: Actor, act: Act) -> bool:
         """Whether there is any target to which the actor may do this."""
-        return act in self._rights_of(actor).acts
+        return bool(self._rights_of(actor, act))
 
     def allows_below(self, actor: Actor, act: Act, prefix: str) -> bool:
         """Whether there can be a name with this prefix to which the actor may do this."""
-        parties = {party.name for party in self.parties_of(actor)}
-        targets = (grant.target for grant in self.grants if grant.act is act and grant.party in parties)
-        heads = ((re.split("[*>]", target)[0], target) for target in targets)
+        heads = ((re.split("[*>]", grant.target)[0], grant.target) for grant in self.grants_of(actor, act))
         return any(head.startswith(prefix) or (head != target and prefix.startswith(head)) for head, target in heads)
+
+    def grants_of(self, actor: Actor, act: Act, target: str | None = None) -> list[Grant]:
+        """An actor's grants of one act, in the order of the file. With ``target``, those that allow some of it."""
+        found = (each.all if target is None else each.overlapping(target) for each in self._rights_of(actor, act))
+        return sorted(chain(*found), key=lambda grant: grant.line)
+
+    def offers_of(self, capability: str) -> Iterator[Grant]:
+        """The grants by which any party may offer a capability, or some that a pattern matches."""
+        return self._offers.overlapping(capability)
+
+    def keeps_state(self, actor: Actor) -> bool:
+        """Whether the actor may read and write every key, and so hold shared state for others."""
+        return all(self.find(actor, act, ANYTHING) is not None for act in (Act.READ, Act.WRITE))
+
+    @cached_property
+    def has_keeper(self) -> bool:
+        """Whether any machine may hold shared state."""
+        named = [Actor(node) for party in self.parties.values() for node in party.nodes]
+        named += [Actor("", (role,)) for party in self.parties.values() for role in party.roles]
+        return any(map(self.keeps_state, dict.fromkeys((Actor(""), *named))))
 
     def find_for_message(self, sender: Actor, receiver: Actor) -> Grant | None:
         """The grant by which one agent may send to another: for a capability of the receiver, or for its party."""
@@ -258,15 +322,17 @@ class Policy:
 
     def parties_of(self, actor: Actor) -> list[Party]:
         """The parties that the actor belongs to, in the order of the file, and everyone last."""
-        found = [party for party in self.parties.values() if party.name != EVERYONE and party.has(actor)]
-        return [*found, self.parties[EVERYONE]]
+        names = [("party", actor.party), ("node", actor.node.partition("/")[0])]
+        names += [("role", role) for role in actor.roles] + [("capability", name) for name in actor.capabilities]
+        found = dict(chain(*(self._listing.get(name, ()) for name in names)))
+        return [*(found[at] for at in sorted(found)), self.parties[EVERYONE]]
 
-    def _rights_of(self, actor: Actor) -> _Rights:
-        rights = self._rights.get(actor)
+    def _rights_of(self, actor: Actor, act: Act) -> list[Grants]:
+        rights = self._rights.get((actor, act))
         if rights is None:
-            names = {party.name for party in self.parties_of(actor)}
-            rights = _Rights(grant for grant in self.grants if grant.party in names)
-            _remember(self._rights, actor, rights)
+            keys = ((party.name, act) for party in self.parties_of(actor))
+            rights = [self._granted[key] for key in keys if key in self._granted]
+            _remember(self._rights, (actor, act), rights)
         return rights
 
 

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from difflib import get_close_matches
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
+from zmesh.core.broadcast import ONE
 from zmesh.errors import UsageError
 from zmesh.security.policy.rules import (
     ANYTHING,
     GROUP_ACTS,
+    NODE_ACTS,
+    STATE_ACTS,
     Act,
     Actor,
     Grant,
     Party,
     Policy,
     is_pattern,
-    overlaps,
     words_of,
 )
 
@@ -80,7 +82,7 @@ def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
 
 def is_named(who: str, policy: Policy) -> bool:
     """Whether the policy has a party with this name, or names this node."""
-    return who in policy.parties or any(who in party.nodes for party in policy.parties.values())
+    return who in policy.parties or ("/" not in who and len(policy.parties_of(Actor(who))) > 1)
 
 
 def actor_named(who: str, policy: Policy) -> Actor:
@@ -112,25 +114,44 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
     actor = actor_named(sentence.who, policy) if actor is None else actor
     if (grant := policy.find(actor, sentence.act, sentence.target)) is not None:
         return PolicyAnswer(True, (grant,))
-    parties = [party.name for party in policy.parties_of(actor)]
-    granted = [grant for grant in policy.grants if grant.party in parties]
-    some = tuple(_on(sentence, granted))
-    if sentence.act is Act.ASK:  # a party that may send to agents can ask them for everything they can do
-        offering = [policy.parties[grant.party] for grant in _on(replace(sentence, act=Act.OFFER), policy.grants)]
-        for grant in [grant for grant in granted if grant.act is Act.SEND and offering]:
+    some = tuple(policy.grants_of(actor, sentence.act, sentence.target))
+    # a party that may send to agents can ask them for everything they can do
+    if sentence.act is Act.ASK and (sending := policy.grants_of(actor, Act.SEND)):
+        offering = {policy.parties[grant.party] for grant in policy.offers_of(sentence.target)}
+        for grant in sending if offering else ():
             reached = policy.parties[grant.target]
-            if reached.meets(Party("", capabilities=(sentence.target,))) or {reached} == {*offering}:
+            if reached.meets(Party("", capabilities=(sentence.target,))) or {reached} == offering:
                 return PolicyAnswer(True, (grant,))
             some += (grant,) if any(map(reached.meets, offering)) else ()
-    key = next(key for key, act in KEYS.items() if act is sentence.act)
-    value = "true" if sentence.act is Act.ADMINISTER else f'["{sentence.target}"]'
-    return PolicyAnswer(False, some, f"may.{key} = {value} in [{parties[0]}]")
+    party = next(each for each in policy.parties_of(actor) if sentence.act not in NODE_ACTS or not each.capabilities)
+    missing = f"{line_for(sentence.act, sentence.target)} in [{party.name}]"
+    other = other_lines_for(policy, sentence.act, sentence.target)
+    return PolicyAnswer(False, some, f"{missing}, with {other}" if other else missing)
 
 
-def _on(sentence: PolicySentence, grants: Iterable[Grant]) -> Iterator[Grant]:
-    """The grants of any party that allow the sentence, or a part of it."""
-    wanted = words_of(sentence.act, sentence.target)
-    return (each for each in grants if each.act is sentence.act and overlaps(words_of(each.act, each.target), wanted))
+def line_for(act: Act, target: str) -> str:
+    """The line of a policy that allows an act. Wildcards stand for the words that a policy cannot spell."""
+    key = next(key for key, each in KEYS.items() if each is act)
+    if act is Act.ADMINISTER:
+        return f"may.{key} = true"
+    words = list(words_of(act, target))
+    if ANYTHING in words:
+        del words[words.index(ANYTHING) + 1 :]
+    for at in range(0, len(words), 2):
+        word = words[at]
+        is_padded = (at == 0 and word != word.lstrip()) or (at == len(words) - 1 and word != word.rstrip())
+        if is_padded or not word.isprintable() or (act is not Act.SEND and target_problem(act, word)):
+            words[at] = ONE
+    return f"may.{key} = [{json.dumps(''.join(words), ensure_ascii=False)}]"
+
+
+def other_lines_for(policy: Policy, act: Act, target: str) -> str:
+    """What other machines must be granted before ``line_for`` has any effect; "" if nothing."""
+    if act is Act.ASK and not any(policy.offers_of(target)):
+        return f"{line_for(Act.OFFER, target)} for the machines that run it"
+    if act in STATE_ACTS and not policy.has_keeper:
+        return 'may.read = [">"] and may.write = [">"] for the machines that store shared state'
+    return ""
 
 
 def example_problem(example: PolicySentence, policy: Policy) -> str:

@@ -11,8 +11,8 @@ from typing import Final
 
 from zmesh.core.strong import Command, Compare, Delete, Get, Operation, Put, Range, RevokeLease, SessionCommand, Txn
 from zmesh.model import RESERVED_KEYS
-from zmesh.security.access import AccessControl, explain_refusal, explain_unsealed
-from zmesh.security.policy.rules import ANYTHING, Act
+from zmesh.security.access import AccessControl, explain_unsealed
+from zmesh.security.policy.rules import ANYTHING, Act, pattern_below
 from zmesh.state.strong.voters import VOTERS_PREFIX
 from zmesh.wire.strong import (
     GroupAction,
@@ -53,7 +53,7 @@ class StrongGuard:
         """Whether a node may send this request. None: not known yet, so the node may ask again soon."""
         if self._access.policy is None:
             return True
-        if self._unsealed(message) is not None:
+        if not all(self._access.may_write_as_it_is(node_id, put.key, put.value) for put in self._to_seal(message)):
             return False
         needs = self._to_check(node_id, self._needs_of_message(message))
         verdicts = {self._access.may(node_id, *need) for need in needs}
@@ -73,42 +73,38 @@ class StrongGuard:
             need for key in self._keys_of(lease) if key.startswith(LOCKS) for need in _need(Act.WRITE, key)
         )
         if node_id == self._own:
-            return all(self._access.allows(*need) for need in held)
+            return all(self._access.may_here(*need) for need in held)
         return all(self._access.may(node_id, *need) is not False for need in held)
 
     def _to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
         """The needs that the policy decides about.
 
-        A host of keyed agents may read their table, as their callers do. While a policy is only observed, every node
-        helps to place shared state, and must not be reported for that: under the policy it would not try.
+        A host of keyed agents may read their table, as their callers do. A node that may help to place shared
+        state must not be reported for that by an observed policy: under that policy it would not try.
         """
         for need in dict.fromkeys(needs):
             act, target = need
             if need == PLACING:
-                yield from () if self._access.is_observing else ((Act.READ, ANYTHING), need)
+                yield from () if self._access.may_keep_state(node_id) else ((Act.READ, ANYTHING), need)
             elif act is not Act.ASK or not self._access.is_granted(node_id, Act.OFFER, target):
                 yield need
 
     def explain(self, node_id: str, message: StrongMessage) -> str:
         """The reason for a refusal: the first grant that is missing."""
-        if (put := self._unsealed(message)) is not None:
-            return explain_unsealed(put.key)
+        for put in self._to_seal(message):
+            if not self._access.may_hold(put.key, put.value):
+                return explain_unsealed(put.key)
         needs = self._to_check(node_id, self._needs_of_message(message))
         missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
-        return explain_refusal(node_id, *missing)
+        return self._access.explain(node_id, *missing)
 
-    def _unsealed(self, message: StrongMessage) -> Put | None:
-        """The first value that the policy requires to be sealed, and that is not."""
-        policy = self._access.policy
-        if policy is None or not policy.sealed or not isinstance(message, SubmitCommands):
-            return None
-        for data in message.commands:
-            command = decode(data)
-            inner = command.command if isinstance(command, SessionCommand) else command
-            for put in puts_of(inner) if isinstance(inner, Txn) else ():
-                if not self._access.may_hold(put.key, put.value):
-                    return put
-        return None
+    def _to_seal(self, message: StrongMessage) -> Iterator[Put]:
+        """The writes of a request, if a policy requires any values to be sealed."""
+        policies = filter(None, (self._access.enforced, self._access.observed))
+        if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
+            for command in map(decode, message.commands):
+                inner = command.command if isinstance(command, SessionCommand) else command
+                yield from puts_of(inner) if isinstance(inner, Txn) else ()
 
     def _needs_of_message(self, message: StrongMessage) -> Iterator[Need]:
         if isinstance(message, SubmitCommands):
@@ -175,6 +171,6 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
         if act is Act.WRITE:
             yield PLACING
     elif is_prefix:
-        yield act, key[: max(key.rfind("."), key.rfind("/")) + 1] + ANYTHING
+        yield act, pattern_below(key)
     else:
         yield act, key

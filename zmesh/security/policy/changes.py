@@ -1,0 +1,71 @@
+"""The difference between two policies, in sentences: who gains or loses which right, whatever the order of lines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Grant, Party, PatternIndex, Policy, Words
+
+__all__ = ["compare_policies"]
+
+EVERYTHING: Final = {(act, EVERYONE if act is Act.SEND else ANYTHING) for act in Act}
+NO_POLICY: Final = Policy((), [Grant(EVERYONE, act, target) for act, target in sorted(EVERYTHING)])
+
+
+def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
+    """What changes if ``new`` replaces ``old``, such as ``guests may no longer ask map``. None allows everything.
+
+    What is taken away comes first. The list is empty if both policies decide alike.
+    """
+    old, new = old or NO_POLICY, new or NO_POLICY
+    return [
+        *_rights(old, new, "may no longer"),
+        *_members(old, new, "no longer belongs to"),
+        *_duties(new, old, "must now"),
+        *_rights(new, old, "may now"),
+        *_members(new, old, "now belongs to"),
+        *_duties(old, new, "need no longer"),
+    ]
+
+
+def _rights(one: Policy, other: Policy, verb: str) -> Iterator[str]:
+    """The grants of one policy that the other does not cover."""
+    granted: dict[str, dict[tuple[Act, str], None]] = {}
+    for grant in one.grants:
+        granted.setdefault(grant.party, {})[grant.act, grant.target] = None
+    for party, rights in granted.items():
+        member = Actor("", party=party)
+        lacking = [right for right in rights if other.find(member, *right) is None]
+        if lacking and rights.keys() >= EVERYTHING:
+            yield f"{party} {verb} do everything"
+            continue
+        for act, target in lacking:
+            some = "all of " if act is not Act.SEND and other.grants_of(member, act, target) else ""
+            yield f"{party} {verb} {act}" + ("" if act is Act.ADMINISTER else f" {some}{target}")
+
+
+def _members(one: Policy, other: Policy, verb: str) -> Iterator[str]:
+    """The members of parties that only one policy lists."""
+    for name, party in one.parties.items():
+        known = set(_listed(other.parties.get(name, Party(name))))
+        yield from (f"{member} {verb} {name}" for member in _listed(party) if member not in known)
+
+
+def _listed(party: Party) -> Iterator[str]:
+    yield from (f"the machine {name}" for name in party.nodes)
+    yield from (f"the role {name}" for name in party.roles)
+    yield from (f"an agent that can {name}" for name in party.capabilities)
+
+
+def _duties(one: Policy, other: Policy, verb: str) -> Iterator[str]:
+    """The settings of one policy that the other lacks."""
+    yield from (f"values of {name} {verb} be sealed" for name in _uncovered(one.sealed, other.sealed))
+    yield from (f"messages to {name} {verb} be sealed" for name in _uncovered(one.sealed_groups, other.sealed_groups))
+    if one.needs_audit and not other.needs_audit:
+        yield f"a node {verb} refuse everything while its audit log fails"
+
+
+def _uncovered(patterns: Sequence[Words], others: Sequence[Words]) -> Iterator[str]:
+    index = PatternIndex(others)
+    return ("".join(words) for words in patterns if index.covering(words) is None)

@@ -1,0 +1,83 @@
+"""The policies that were in force on this machine, as they were signed: ``HOME/MESH/policies/NUMBER.msgpack``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.errors import KeystoreError
+from zmesh.security.keys import StoredRecord, explained, load, make_directory, save
+from zmesh.security.policy.observed import texts_of
+from zmesh.security.policy.order import PolicyOrder, SignedPolicy
+
+MAX_VERSIONS: Final = 50  # of up to 256 KiB each
+
+
+class PolicyFile(StoredRecord):
+    """One signed order."""
+
+    file_kind = "policy"
+
+    signed: bytes
+
+
+class PolicyHistory:
+    """The last ``MAX_VERSIONS`` orders that changed the policy in force. Blocks. Raises ``KeystoreError``.
+
+    Without a directory, they are only kept in memory.
+    """
+
+    def __init__(self, directory: Path | None) -> None:
+        self._directory = directory
+        self._unstored: dict[int, bytes] = {}
+        self._in_force = b""
+
+    def note(self, policy: SignedPolicy) -> None:
+        """Remember an order that replaces the present one, until ``store``. It uses no disk."""
+        before, self._in_force = self._in_force, texts_of(policy.order)[0]
+        if before != self._in_force:
+            self._unstored = dict([*self._unstored.items(), (policy.order.number, policy.data)][-MAX_VERSIONS:])
+
+    def store(self) -> None:
+        """Write the orders that were noted, and delete the oldest."""
+        if self._directory is None or not self._unstored:
+            return
+        make_directory(self._directory)
+        for number, signed in list(self._unstored.items()):
+            if not (path := self._directory / f"{number}.msgpack").exists():
+                save(path, PolicyFile(signed))
+            self._unstored.pop(number, None)
+        with explained("delete from", self._directory):
+            for number in self._stored()[:-MAX_VERSIONS]:
+                (self._directory / f"{number}.msgpack").unlink(missing_ok=True)
+
+    def numbers(self) -> list[int]:
+        """The numbers of the orders, the oldest first."""
+        return sorted({*self._stored(), *list(self._unstored)})[-MAX_VERSIONS:]
+
+    def signed(self, number: int) -> bytes:
+        """An order as it was signed; b"" if it is gone or damaged, since other machines may have it."""
+        if (unstored := self._unstored.get(number)) is not None or self._directory is None:
+            return unstored or b""
+        with suppress(KeystoreError):
+            if (stored := load(self._directory / f"{number}.msgpack", PolicyFile)) is not None:
+                return stored.signed
+        return b""
+
+    def _stored(self) -> list[int]:
+        found = self._directory.glob("*.msgpack") if self._directory is not None else ()
+        return sorted(int(path.stem) for path in found if path.stem.isdecimal())
+
+
+def changes_among(orders: Iterable[PolicyOrder]) -> list[PolicyOrder]:
+    """The orders that changed the policy in force, the newest first, each with only the text of that policy."""
+    changes: list[PolicyOrder] = []
+    for order in sorted(orders, key=lambda order: order.number):
+        text = texts_of(order)[0]
+        if text != (changes[-1].text if changes else None):
+            changes.append(replace(order, text=text, is_observed=False))
+    return changes[::-1][:MAX_VERSIONS]
