@@ -36,7 +36,9 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
+from zmesh.functions.calls import CallOptions, NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.encoding import pack, unpack
+from zmesh.functions.marking import function
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.incidents import Incident, IncidentKind
 from zmesh.messaging.agent import Agent
@@ -65,7 +67,7 @@ from zmesh.model import (
     NodeStatus,
     Overflow,
 )
-from zmesh.network import AgentNetwork
+from zmesh.network import AgentNetwork, Context
 from zmesh.node import AuthorityMember, NetworkInfo
 from zmesh.process.loop import event_loop_name, run
 from zmesh.registry.health import HealthCheck
@@ -97,11 +99,13 @@ __all__ = [
     "AgentNetwork",
     "AgentNode",
     "AuthorityMember",
+    "CallOptions",
     "Capability",
     "Choice",
     "ConcurrentWrites",
     "ConfigurationError",
     "ConsistencyLevel",
+    "Context",
     "Coordination",
     "Counter",
     "DeadLetter",
@@ -145,6 +149,8 @@ __all__ = [
     "MissedMessages",
     "MissingNode",
     "MultiRegister",
+    "NamedCall",
+    "NamedRemote",
     "NearbyMesh",
     "NetworkConfig",
     "NetworkError",
@@ -166,6 +172,8 @@ __all__ = [
     "RegistryEvent",
     "RegistryEventKind",
     "RegistryView",
+    "Remote",
+    "RemoteStream",
     "RequestOptions",
     "RequestTimeout",
     "Resolution",
@@ -191,6 +199,7 @@ __all__ = [
     "back_up_state",
     "back_up_strong_state",
     "event_loop_name",
+    "function",
     "once",
     "pack",
     "restore_state",

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
+from functools import partial
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -18,6 +19,11 @@ from zmesh.coordinator.coordinator import Unfinished
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
 from zmesh.errors import ConfigurationError, InvitationError, NotJoined, UsageError
+from zmesh.functions.calls import CallOptions, NamedRemote, Remote, RemoteStream, remote_for
+from zmesh.functions.context import CallContext
+from zmesh.functions.host import Functions
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.functions.threads import Threads
 from zmesh.incidents import Incident
 from zmesh.lazy import load
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
@@ -26,6 +32,7 @@ from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.groups.publishing import Retention
 from zmesh.messaging.handlers import Handler
 from zmesh.messaging.mailbox import DEFAULT_LIMIT
+from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routing import RouteInfo
 from zmesh.messaging.why import Explanation, explain
 from zmesh.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
@@ -44,12 +51,22 @@ from zmesh.state.state import State
 from zmesh.statistics import NodeActivity, Statistics
 from zmesh.storage.messages import DeadLetter
 
-__all__ = ["AgentNetwork"]
+__all__ = ["AgentNetwork", "Context"]
 
 logger = logging.getLogger("zmesh")
 
 _LAST_VALUE: Final = Retention()
 MAX_INCIDENTS: Final = 1000
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Context(CallContext):
+    """The call that a function runs for. zmesh fills a first parameter of this type, and callers do not see it."""
+
+    def __init__(self, network: AgentNetwork, message: ReceivedMessage, threads: Threads) -> None:
+        super().__init__(message, threads)
+        self.network = network  # that serves the function; its calls end with the deadline of this one
 
 
 class AgentNetwork:
@@ -67,6 +84,7 @@ class AgentNetwork:
         # The settings of this node.
         self.config = _checked(config) if config is not None else NetworkConfig()
         self._node: Node | None = None
+        self._functions = Functions(lambda: self._own, partial(Context, self))
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
@@ -124,6 +142,7 @@ class AgentNetwork:
             await node.finish(leaving)  # work that ends now may still use the network
         finally:
             self._node = None
+            self._functions.close()
             await finished(node.close(leaving))
 
     async def leave_network(self) -> None:
@@ -151,6 +170,72 @@ class AgentNetwork:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.leave_network()
+
+    # -- functions -----------------------------------------------------------------------------------------------------
+
+    async def serve(
+        self,
+        function: Callable[..., object],
+        /,
+        *,
+        name: str | None = None,
+        concurrency: int | None = None,
+        agent_id: int | None = None,
+        health: HealthCheck | None = None,
+    ) -> Agent:
+        """Let the mesh call a function, a bound method or a generator. A plain ``def`` runs in threads of its own.
+
+        ``name`` and ``concurrency`` replace those of ``@zmesh.function``. ``agent_id`` and ``health`` are those of
+        ``register_agent``. Returns the function's agent: ``await agent.close()`` stops serving, and lets the calls that
+        have arrived finish. Raises ``UsageError``, which names a parameter whose type cannot travel, and ``NotJoined``.
+        """
+        agent = self._functions.serve(function, name, concurrency, agent_id, health)
+        self._own.policy.warn_of(agent.capabilities)
+        return agent
+
+    @overload
+    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
+    @overload
+    def remote(
+        self,
+        function: Callable[Concatenate[Context, P], AsyncIterable[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], Awaitable[R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[P, AsyncIterable[R] | Iterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(self, function: Callable[P, Awaitable[R]], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
+    @overload
+    def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
+    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
+        """A function of the mesh, to call like the function itself: ``await network.remote(summarize)(text)``.
+
+        Only the signature of ``function`` is used, so a stub does as well. With a name alone, results are plain values.
+        ``CallOptions`` lists the options. Nothing is sent before the first call, so the network need not be joined yet.
+        Raises ``UsageError``.
+        """
+        return remote_for(self._functions, function, options)
+
+    async def functions(self, name: str | None = None) -> list[FunctionInfo]:
+        """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.
+
+        A function is left out while none of its workers describes it within a second. If workers serve different
+        versions, the description is the one that most of them have, and of equals the oldest.
+        """
+        peers = self._own.startup_peers
+        await (peers.wait_for_agent(Capability(name)) if name else peers.wait_for_news())
+        return await self._functions.catalog.describe(name)
 
     # -- agents and messages -------------------------------------------------------------------------------------------
 

@@ -1,0 +1,338 @@
+"""Remotes: the objects that ``AgentNetwork.remote`` returns, which call a function of the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterable
+from contextlib import aclosing
+from types import MethodType
+from typing import Any, Final, Generic, ParamSpec, TypedDict, TypeVar
+from weakref import WeakKeyDictionary
+
+from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, UnknownAgent, UsageError
+from zmesh.functions.encoding import Mismatch, reader_of
+from zmesh.functions.host import Functions
+from zmesh.functions.marking import Marks, is_unbound, marks_of
+from zmesh.functions.raising import own_error
+from zmesh.functions.signatures import Signature, pack_named
+from zmesh.messaging.arguments import check_ahead, check_destination, check_hedge, check_progress, check_seconds
+from zmesh.messaging.requests import OnProgress
+from zmesh.model import Capability, Choice, MessagePriority
+
+P = ParamSpec("P")
+R = TypeVar("R")
+MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
+REQUEST_OPTIONS: Final = ("timeout_s", "priority", "idempotent", "hedge_after_s", "idle_timeout_s", "on_progress")
+STREAM_OPTIONS: Final = ("timeout_s", "priority", "idempotent", "idle_timeout_s", "on_progress", "ahead", "resume")
+_SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
+
+
+class CallOptions(TypedDict, total=False):
+    """The keyword arguments of ``AgentNetwork.remote``. They apply to each call of the remote."""
+
+    to: int | Capability | None
+    """The agent to call, or how to choose one: ``Capability("chat", Choice.STICKY, key=user)``."""
+
+    timeout_s: float | None
+    """The limit of a call, or of a whole stream. For a call the default is ``NetworkConfig.request_timeout_s``."""
+
+    idle_timeout_s: float | None
+    """Fail after this long without a sign of work. Without ``timeout_s`` a call may then last as long as it needs."""
+
+    priority: MessagePriority
+    """Calls with a higher priority go first wherever calls wait."""
+
+    idempotent: bool
+    """The function may run twice: if its worker is lost, another one gets the call."""
+
+    hedge_after_s: float | None
+    """Call a second worker too if the first has not answered after this many seconds. Only with ``idempotent``."""
+
+    on_progress: OnProgress | None
+    """Called with a ``zmesh.Progress`` for each ``Context.progress`` of the function."""
+
+    ahead: int
+    """How far ``map`` may be ahead of its reader (64 calls), or a stream (1,024 items)."""
+
+    resume: bool
+    """Continue a stream on another worker if its own is lost. The function must be ``zmesh.resumable``."""
+
+
+class BaseRemote:
+    """What all remotes do. ``signature`` is None for a function that is known by its name alone."""
+
+    def __init__(
+        self, functions: Functions, name: str, signature: Signature | None, marks: Marks, options: CallOptions
+    ) -> None:
+        given: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
+        _check_options(given)
+        self.name = name  # of the function
+        self._functions, self._raises = functions, marks.raises
+        self._read: Callable[[bytes], Any] = _read_untyped if signature is None else signature.read_result
+        self._signature = signature
+        self._to: int | Capability = given.get("to", Capability(name, Choice.LEAST_OUTSTANDING))
+        self._ahead: int = given.get("ahead", MAP_AHEAD)
+        self._of_request = {option: given[option] for option in REQUEST_OPTIONS if option in given}
+        self._of_stream = {option: given[option] for option in STREAM_OPTIONS if option in given}
+
+    async def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        names = await self._names() if args and self._signature is None else []
+        try:
+            if self._signature is not None:
+                return self._signature.pack_arguments(args, kwargs)
+            named = dict(zip(names, args, strict=False), **kwargs)
+            if len(named) < len(args) + len(kwargs):
+                got = ", ".join([f"{len(args)} by position", *kwargs])
+                raise InvalidArguments(f"{self.name}: it takes each of ({', '.join(names)}) once, and got {got}")
+            return pack_named(self.name, named)
+        except InvalidArguments as error:
+            error.is_of_call = True
+            raise
+
+    async def _names(self) -> list[str]:
+        """The parameters of a function that is known by its name alone."""
+        await self._functions.node().startup_peers.wait_for_agent(Capability(self.name))
+        catalog = self._functions.catalog
+        info = catalog.known(self.name) or next(iter(await catalog.describe(self.name)), None)
+        if info is not None:
+            return list(info.arguments.get("properties", ()))
+        if not catalog.workers(self.name):
+            raise catalog.unknown(self.name)
+        raise UsageError(f"no worker of {self.name} has told its parameters: pass the arguments by name")
+
+    async def _answer(self, to: int | Capability, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        payload = await self._pack(args, kwargs)
+        agent = self._functions.agent or self._functions.caller()
+        try:
+            answer = await agent.request(to, payload, **self._of_request)
+        except (HandlerFailed, UnknownAgent) as error:
+            raise self._explained(error, to) from None
+        return self._read(answer.payload)
+
+    async def _items(self, to: int | Capability, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
+        payload = await self._pack(args, kwargs)
+        try:
+            async with self._functions.caller().stream(to, payload, **self._of_stream) as items:
+                async for item in items:
+                    yield self._read(item)
+        except (HandlerFailed, UnknownAgent) as error:
+            raise self._explained(error, to) from None
+
+    async def _whole(self, to: int | Capability, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """The result of a call, or the list of a stream's items."""
+        if self._signature is not None and self._signature.is_stream:
+            return [item async for item in self._items(to, args, kwargs)]
+        return await self._answer(to, args, kwargs)
+
+    def _explained(self, error: HandlerFailed | UnknownAgent, to: int | Capability) -> Exception:
+        if isinstance(error, HandlerFailed):
+            return own_error(error, self._raises)
+        if isinstance(to, Capability) and not self._functions.node().registry.is_offered(to.name):
+            return self._functions.catalog.unknown(to.name)
+        return error
+
+    async def _map(self, columns: tuple[Any, ...], fixed: dict[str, Any]) -> AsyncGenerator[Any]:
+        calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
+        room, unread = asyncio.Semaphore(self._ahead), dict[asyncio.Task[Any], None]()
+
+        async def feed() -> None:
+            try:
+                async with aclosing(_rows(columns)) as rows:
+                    await room.acquire()
+                    async for row in rows:
+                        call = asyncio.create_task(self._whole(self._to, row, fixed))
+                        unread[call] = None
+                        calls.put_nowait(call)
+                        await room.acquire()
+            finally:
+                calls.put_nowait(None)
+
+        feeder = asyncio.create_task(feed())
+        try:
+            while (call := await calls.get()) is not None:
+                result = await call
+                del unread[call]
+                room.release()
+                yield result
+            await feeder  # raises what an iterable has raised, after the results before it
+        finally:
+            await _cancelled([feeder, *unread])
+
+    async def _all(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        await self._functions.node().startup_peers.wait_for_news()
+        catalog = self._functions.catalog
+        workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
+        if not workers:
+            raise catalog.unknown(self.name)
+        await self._pack(args, kwargs)  # what cannot be sent is the caller's mistake, not each worker's
+
+        async def outcome(agent_id: int) -> Any:
+            try:
+                return await self._whole(agent_id, args, kwargs)
+            except (NetworkError, *self._raises) as error:
+                return error
+
+        calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
+        try:
+            outcomes = [await call for call in calls]
+        finally:
+            await _cancelled(calls)
+        on_node = Counter(worker.node_id for worker in workers)
+        keys = [one.node_id if on_node[one.node_id] == 1 else f"{one.node_id}/{one.agent_id}" for one in workers]
+        return dict(zip(keys, outcomes, strict=True))
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+
+class Remote(BaseRemote, Generic[P, R]):
+    """A function of the mesh, made by ``AgentNetwork.remote``. Call it as the function itself, and await the result.
+
+    A call raises ``InvalidArguments``, ``UnknownFunction``, the errors in the function's ``raises``, and those of
+    ``Agent.request``.
+    """
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        return self._answer(self._to, args, kwargs)
+
+    def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[R]:
+        """Call the function for each item, as the built-in ``map`` does, and yield the results in that order.
+
+        Calls run side by side, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
+        in its place. Then, or when the reader stops, the open calls are cancelled.
+        """
+        return self._map(_checked_columns(columns), fixed)
+
+    async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, R | Exception]:
+        """Call every worker of the function. Returns the result or the error of each, by the name of its node.
+
+        Several workers on one node are named ``NODE/AGENT_ID``. Raises ``UnknownFunction`` if there is no worker.
+        """
+        return await self._all(args, kwargs)
+
+
+class RemoteStream(BaseRemote, Generic[P, R]):
+    """A generator of the mesh, made by ``AgentNetwork.remote``. Call it, and read its items with ``async for``."""
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R]:
+        return self._items(self._to, args, kwargs)
+
+    def map(self, /, *columns: Iterable[Any] | AsyncIterable[Any], **fixed: Any) -> AsyncGenerator[list[R]]:
+        """As ``Remote.map``. Each result is the list of one stream's items."""
+        return self._map(_checked_columns(columns), fixed)
+
+    async def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, list[R] | Exception]:
+        """As ``Remote.all``. Each result is the list of one stream's items."""
+        return await self._all(args, kwargs)
+
+
+class NamedRemote(Remote[..., Any]):
+    """A function that is known by its name alone. Only its worker checks the arguments; results are plain values."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> NamedCall:
+        return NamedCall(self, args, kwargs)
+
+
+class NamedCall(Coroutine[Any, Any, Any]):
+    """A call by name. Await its result, or read its items with ``async for``. An awaited stream gives a list."""
+
+    def __init__(self, remote: BaseRemote, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._remote, self._args, self._kwargs = remote, args, kwargs
+        self._coroutine: Coroutine[Any, Any, Any] | None = None
+
+    def _begun(self) -> Coroutine[Any, Any, Any]:
+        if self._coroutine is None:
+            self._coroutine = self._remote._answer(self._remote._to, self._args, self._kwargs)
+        return self._coroutine
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._begun().__await__()
+
+    def __aiter__(self) -> AsyncGenerator[Any]:
+        return self._remote._items(self._remote._to, self._args, self._kwargs)
+
+    def send(self, value: Any, /) -> Any:
+        """For asyncio, as for any coroutine."""
+        return self._begun().send(value)
+
+    def throw(self, *error: Any) -> Any:  # type: ignore[override]  # the base class has two signatures for it
+        """For asyncio, as for any coroutine."""
+        return self._begun().throw(*error)
+
+    def close(self) -> None:
+        """For asyncio, as for any coroutine."""
+        self._begun().close()
+
+
+def remote_for(functions: Functions, target: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
+    """See ``AgentNetwork.remote``."""
+    if isinstance(target, str) and target:
+        return NamedRemote(functions, str(target), None, Marks(), options)
+    if not callable(target) or isinstance(target, type):
+        raise UsageError(f"remote takes a function or its name, not {target!r:.100}")
+    marks = marks_of(target) or Marks()
+    signature = _signature_of(target, marks.name)
+    return (RemoteStream if signature.is_stream else Remote)(functions, signature.name, signature, marks, options)
+
+
+def _signature_of(function: Any, name: str | None) -> Signature:
+    """Reading a signature takes as long as dozens of calls, and many programs make a remote for each call."""
+    is_method = inspect.ismethod(function)
+    key = function.__func__ if is_method else function
+    if not inspect.isfunction(key):
+        return Signature(function, name)
+    known = _SIGNATURES.setdefault(key, {})
+    if (is_method, name) not in known:  # a caller may name a method by its class, since it has no instance
+        bound = MethodType(function, object()) if is_unbound(function) else function
+        known[is_method, name] = Signature(bound, name)
+    return known[is_method, name]
+
+
+def _read_untyped(payload: bytes) -> Any:
+    try:
+        return reader_of(Any).read(payload)
+    except Mismatch as error:
+        raise HandlerFailed("TypeError", f"its answer is not that of a function: {error}") from None
+
+
+def _check_options(options: dict[str, Any]) -> None:
+    for name in options:
+        if name not in CallOptions.__annotations__:
+            raise UsageError(
+                f"remote has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. "
+                f"The function's own arguments go to the call: remote(function)({name}=...)"
+            )
+    if "to" in options:
+        check_destination(options["to"])
+    check_seconds(timeout_s=options.get("timeout_s"), idle_timeout_s=options.get("idle_timeout_s"))
+    check_hedge(options.get("idempotent", False), options.get("hedge_after_s"))
+    check_progress(options.get("on_progress"))
+    check_ahead(options.get("ahead", 1))
+
+
+def _checked_columns(columns: tuple[Any, ...]) -> tuple[Any, ...]:
+    if not columns or not all(isinstance(column, Iterable | AsyncIterable) for column in columns):
+        raise UsageError("map takes an iterable for each parameter, and fixed arguments by name: map(texts, words=10)")
+    return columns
+
+
+async def _rows(columns: tuple[Any, ...]) -> AsyncGenerator[tuple[Any, ...]]:
+    """``zip`` for plain and async iterables."""
+    sources = [aiter(column) if isinstance(column, AsyncIterable) else iter(column) for column in columns]
+    while True:
+        try:
+            row = []
+            for source in sources:
+                row.append(await anext(source) if isinstance(source, AsyncIterator) else next(source))
+        except (StopIteration, StopAsyncIteration):
+            return
+        yield tuple(row)
+
+
+async def _cancelled(tasks: list[asyncio.Task[Any]]) -> None:
+    """Cancel the tasks, and wait for their end."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,155 @@
+"""``Catalog``: which functions the mesh has, who serves them, and their descriptions.
+
+The registry has only a hash of each description. The description itself is fetched once, from any agent with that hash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Callable, Collection
+from typing import Final, NamedTuple
+
+import msgspec
+
+from zmesh.errors import NetworkError, UnknownFunction
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.requests import without_deadline
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.model import NodeStatus
+from zmesh.registry.registry import MET_NOBODY, Registry
+
+logger = logging.getLogger("zmesh.functions")
+DESCRIBE: Final = b"?"
+MARK_KEY: Final = "function"  # in an agent's metadata: the hash of its description
+PATIENCE_S: Final = 1.0  # of a list for a description; one that comes later is in the next list
+FETCH_S: Final = 10.0  # for the answer of one agent
+NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
+MAX_ASKED: Final = 4  # agents, for one description
+MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
+MAX_NAMED: Final = 10  # known functions in the text of an error
+
+Version = tuple[str, str]  # a function's name, and the hash of its description
+
+
+class Worker(NamedTuple):
+    """An agent that serves a function."""
+
+    since_ms: int
+    node_id: str
+    agent_id: int
+    version: Version
+    is_silent: bool
+
+
+def hash_of(description: bytes) -> str:
+    return hashlib.sha256(description).hexdigest()[:32]
+
+
+def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
+    """The error for a name that nobody serves, with the nearest of the known names."""
+    import difflib  # only errors need it
+
+    folded = {each.casefold(): each for each in sorted(known)}
+    close = [folded[each] for each in difflib.get_close_matches(name[:200].casefold(), folded, n=3)]
+    if close:
+        advice = f"; did you mean {' or '.join(map(repr, close))}?"
+    elif known:
+        more = f", and {len(known) - MAX_NAMED} more" if len(known) > MAX_NAMED else ""
+        advice = f"; the mesh has {', '.join(map(repr, sorted(known)[:MAX_NAMED]))}{more}"
+    else:
+        advice = ", nor any other: start one with 'zmesh-node --agent MODULE'"
+    return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
+
+
+class Catalog:
+    """The functions of the mesh, as one node sees them."""
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, caller: Callable[[], Agent]) -> None:
+        self._runtime, self._registry, self._caller = runtime, registry, caller
+        self._known: dict[Version, FunctionInfo] = {}
+        self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
+
+    def workers(self, name: str | None = None) -> list[Worker]:
+        """The agents that serve a function, or any, on nodes that are not gone and may offer it; the oldest first."""
+        registry, may_offer = self._registry, self._runtime.access.may_offer
+        return sorted(
+            Worker(agent.since_ms, node.node_id, agent.agent_id, version, node.status is NodeStatus.INACTIVE)
+            for node in registry.nodes()
+            if node.status is not NodeStatus.DISCONNECTED
+            for agent in registry.agents_of(node.node_id).values()
+            if MARK_KEY in agent.metadata and agent.capabilities
+            for version in [(agent.capabilities[0], agent.metadata[MARK_KEY])]
+            if name in (None, version[0]) and may_offer(node.node_id, version[0])
+        )
+
+    def unknown(self, name: str) -> UnknownFunction:
+        error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
+        return UnknownFunction(f"{error} ({MET_NOBODY})") if self._registry.has_met_nobody else error
+
+    def known(self, name: str) -> FunctionInfo | None:
+        """The description that most workers of the function have, among those that were fetched."""
+        return self._described(self.workers(name))
+
+    async def describe(self, name: str | None = None) -> list[FunctionInfo]:
+        """See ``AgentNetwork.functions``."""
+        versions: dict[Version, list[Worker]] = {}
+        for worker in self.workers():
+            versions.setdefault(worker.version, []).append(worker)
+        self._known = {version: info for version, info in self._known.items() if version in versions}
+        missing = [version for version in versions if name in (None, version[0]) and version not in self._known]
+        if fetches := [self._fetches.get(version) or self._begin(versions[version]) for version in missing]:
+            for task, until in fetches:
+                await asyncio.wait([task], timeout=max(0.0, until - self._runtime.clock()))
+        by_name: dict[str, list[Worker]] = {}
+        for worker in self.workers(name):
+            by_name.setdefault(worker.version[0], []).append(worker)
+        return [info for each in sorted(by_name) if (info := self._described(by_name[each])) is not None]
+
+    def _described(self, workers: list[Worker]) -> FunctionInfo | None:
+        versions = [worker.version for worker in workers if worker.version in self._known]
+        if not versions:
+            return None
+        info = self._known[max(dict.fromkeys(versions), key=versions.count)]  # of equals, the first is the oldest
+        return msgspec.structs.replace(info, nodes=tuple(sorted({worker.node_id for worker in workers})))
+
+    def _begin(self, workers: list[Worker]) -> tuple[asyncio.Task[None], float]:
+        runtime, version = self._runtime, workers[0].version
+        with without_deadline():  # other lists wait for it too
+            task = runtime.tasks.spawn(self._fetch(workers), "description of a function")
+        task.add_done_callback(lambda _: self._fetches.pop(version))
+        patience_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.patient(PATIENCE_S)
+        fetch = self._fetches[version] = task, runtime.clock() + patience_s
+        return fetch
+
+    async def _fetch(self, workers: list[Worker]) -> None:
+        """Ask agents on different nodes, until one has given the description."""
+        by_node = {worker.node_id: worker for worker in sorted(workers, key=lambda worker: worker.is_silent)}
+        unasked, version = list(by_node.values())[:MAX_ASKED], workers[0].version
+        asking: list[asyncio.Task[None]] = []
+        try:
+            while (unasked or asking) and version not in self._known:
+                if unasked:
+                    asking.append(self._runtime.tasks.spawn(self._ask(unasked.pop(0))))
+                wait_s = NEXT_AGENT_S if unasked else None
+                await asyncio.wait(asking, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                asking = [task for task in asking if not task.done()]
+        finally:
+            for task in asking:
+                task.cancel()
+
+    async def _ask(self, worker: Worker) -> None:
+        name, announced = worker.version
+        try:
+            answer = await self._caller().request(worker.agent_id, DESCRIBE, timeout_s=self._runtime.patient(FETCH_S))
+            if len(answer.payload) > MAX_DESCRIPTION_BYTES or hash_of(answer.payload) != announced:
+                raise ValueError("its answer is too large, or is not the one that it has announced")
+            info = msgspec.json.decode(answer.payload, type=FunctionInfo)
+            if info.name != name:
+                raise ValueError("it has described another function")
+        except (NetworkError, msgspec.MsgspecError, ValueError, RecursionError) as error:
+            logger.info("node %s has not described its function %r: %s", worker.node_id, name, error)
+        else:
+            self._known[worker.version] = info

@@ -1,0 +1,86 @@
+"""``Functions``: what a network needs to serve functions and to call them. It outlasts leaving and joining again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from zmesh.config import NetworkConfig
+from zmesh.errors import UsageError
+from zmesh.functions.catalog import Catalog
+from zmesh.functions.marking import Marks, checked_marks, is_unbound, marks_of
+from zmesh.functions.serving import MakeContext, Server
+from zmesh.messaging.agent import Agent, Messenger
+from zmesh.messaging.data_plane import DataPlane
+from zmesh.registry.health import HealthCheck
+from zmesh.registry.registry import Registry, StartupPeers
+
+
+class NodeParts(Protocol):
+    """The parts of a running node that functions use."""
+
+    config: NetworkConfig
+    plane: DataPlane
+    registry: Registry
+    messenger: Messenger
+    startup_peers: StartupPeers
+
+
+class Functions:
+    """The functions that one network serves, and the agent by which it calls those of the mesh."""
+
+    def __init__(self, node: Callable[[], NodeParts], context: MakeContext) -> None:
+        """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
+        self.node, self._context = node, context
+        self.agent: Agent | None = None  # the caller, from the first call on
+        self._catalog: Catalog | None = None
+        self._servers: dict[int, Server] = {}  # by agent
+
+    def caller(self) -> Agent:
+        messenger = self.node().messenger
+        if self.agent is None:
+            self.agent = messenger.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
+        return self.agent
+
+    @property
+    def catalog(self) -> Catalog:
+        node = self.node()
+        if self._catalog is None:
+            self._catalog = Catalog(node.plane.runtime, node.registry, self.caller)
+        return self._catalog
+
+    def serve(
+        self,
+        function: Callable[..., Any],
+        name: str | None,
+        concurrency: int | None,
+        agent_id: int | None,
+        health: HealthCheck | None,
+    ) -> Agent:
+        """See ``AgentNetwork.serve``."""
+        node = self.node()
+        if not callable(function) or isinstance(function, type):
+            raise UsageError(f"serve takes a function or a bound method, not {function!r:.100}")
+        if is_unbound(function):
+            raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
+        marks = marks_of(function) or Marks()
+        marks = checked_marks(
+            marks.name if name is None else name,
+            marks.concurrency if concurrency is None else concurrency,
+            marks.raises,
+        )
+        server = Server(function, marks, node.config.max_message_bytes, self._context)
+        handlers = node.config.handler_concurrency + (marks.concurrency or 0)  # calls that wait count as handlers
+        handler: Any = server  # it takes the messages that a mailbox really has, not any ``AgentMessage``
+        agent = node.messenger.register(
+            agent_id, [server.name], handler, server.metadata, health, 1, concurrency=handlers
+        )
+        self._servers = {each: known for each, known in self._servers.items() if each in node.plane.mailboxes}
+        self._servers[agent.agent_id] = server
+        return agent
+
+    def close(self) -> None:
+        """Forget the node, which has left. Threads end when their calls do."""
+        for server in self._servers.values():
+            server.threads.close()
+        self.agent, self._catalog, self._servers = None, None, {}

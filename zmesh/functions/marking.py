@@ -1,0 +1,85 @@
+"""``@zmesh.function``, which marks a function as one to serve, and changes nothing else about it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar, overload
+
+from zmesh.errors import UsageError
+
+Marked = TypeVar("Marked", bound=Callable[..., object])
+Raises = type[Exception] | Iterable[type[Exception]]
+MARK: Final = "_zmesh_function"
+MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
+
+
+class Marks(NamedTuple):
+    """The arguments of ``@zmesh.function``."""
+
+    name: str | None = None
+    concurrency: int | None = None
+    raises: tuple[type[Exception], ...] = ()
+
+
+@overload
+def function(marked: Marked, /) -> Marked: ...
+@overload
+def function(
+    *, name: str | None = None, concurrency: int | None = None, raises: Raises = ()
+) -> Callable[[Marked], Marked]: ...
+def function(
+    marked: Any = None, /, *, name: str | None = None, concurrency: int | None = None, raises: Raises = ()
+) -> Any:
+    """Mark a function or a method for ``AgentNetwork.serve`` and ``zmesh-node --agent``. It stays a plain function.
+
+    ``name`` is what callers ask for; the default is the function's own. A worker runs at most ``concurrency`` calls at
+    a time: the others wait at their callers, and go to the first worker that has room. Exceptions of the classes in
+    ``raises`` reach the caller as themselves, and count against no worker. Raises ``UsageError``.
+    """
+    marks = checked_marks(name, concurrency, raises)
+
+    def mark(target: Any) -> Any:
+        inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
+        if not callable(inner) or inspect.isclass(inner):
+            advice = f": write @zmesh.function(name={inner!r:.100})" if isinstance(inner, str) else ""
+            raise UsageError(f"@zmesh.function marks a function, not {inner!r:.100}{advice}")
+        try:
+            setattr(inner, MARK, marks)
+        except AttributeError:  # a bound method or a built-in function takes no attributes
+            inner = partial(inner)
+            inner.__name__, inner.__doc__ = getattr(target, "__name__", ""), target.__doc__
+            setattr(inner, MARK, marks)
+            return inner
+        return target
+
+    return mark if marked is None else mark(marked)
+
+
+def checked_marks(name: str | None, concurrency: int | None, raises: Raises) -> Marks:
+    """Raises ``UsageError``."""
+    if name is not None and (type(name) is not str or not name):
+        raise UsageError(f"name={name!r:.100} must be a text that is not empty")
+    if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
+        raise UsageError(f"concurrency={concurrency!r:.100} must be a number of calls from 1 to {MAX_CONCURRENCY:,}")
+    classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
+    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
+        raise UsageError(f"raises={raises!r:.100} must list classes of exceptions, such as (KeyError, ValueError)")
+    return Marks(name, concurrency, classes)
+
+
+def marks_of(target: object) -> Marks | None:
+    """The marks of a function, also through decorators and ``functools.partial``; None if it has none."""
+    marks = getattr(target, MARK, None)
+    if type(marks) is Marks:
+        return marks
+    if isinstance(target, partial):
+        return marks_of(target.func)
+    wrapped = inspect.getattr_static(target, "__wrapped__", None)
+    return marks_of(wrapped) if callable(wrapped) else None
+
+
+def is_unbound(target: object) -> bool:
+    """Whether this is a method that was taken from its class, and not from an instance."""
+    return inspect.isfunction(target) and next(iter(inspect.signature(target).parameters), "") == "self"

@@ -1,0 +1,207 @@
+"""``Server``: the handler of a function's agent. It reads the arguments, runs the function, and writes the result."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.errors import InvalidArguments
+from zmesh.functions.catalog import DESCRIBE, MARK_KEY, hash_of
+from zmesh.functions.context import CallContext
+from zmesh.functions.encoding import is_json
+from zmesh.functions.marking import Marks
+from zmesh.functions.raising import expected_error
+from zmesh.functions.signatures import Signature
+from zmesh.functions.threads import Lane, Threads
+from zmesh.messaging.handlers import is_coroutine_function, is_resumable, is_streamed, resumable
+from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.messaging.places import Places
+from zmesh.model import MessageType
+
+logger = logging.getLogger("zmesh.handlers")
+THREADS: Final = 32  # of a plain function without ``concurrency``
+BROADCAST: Final = MessageType.BROADCAST
+_END: Final = object()
+
+MakeContext = Callable[[ReceivedMessage, Threads], CallContext]
+
+
+class Server:
+    """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served."""
+
+    def __init__(self, function: Callable[..., Any], marks: Marks, most_bytes: int, context: MakeContext) -> None:
+        self._function = function
+        self._signature = signature = Signature(function, marks.name)
+        self.name: str = signature.name
+        self._raises, self._most_bytes, self._context = marks.raises, most_bytes, context
+        info = msgspec.structs.replace(signature.describe(), raises=tuple(kind.__name__ for kind in marks.raises))
+        self._description = msgspec.json.encode(info)
+        self.metadata = {MARK_KEY: hash_of(self._description)}
+        self.places = Places(marks.concurrency) if marks.concurrency else None
+        self.threads = Threads(asyncio.get_running_loop(), self.name, marks.concurrency or THREADS)
+        # The outermost function decides: a plain decorator around an ``async def`` may block, too.
+        self._is_plain = not (is_coroutine_function(function) or _is_async_generator_function(function))
+        if is_resumable(function):
+            resumable(self)
+
+    async def __call__(self, message: ReceivedMessage) -> Any:
+        """Answer a call: with bytes, or with the items of a stream."""
+        payload, signature = message.payload, self._signature
+        if message.message_type is BROADCAST and message.group is None:
+            return None  # it is for all agents, and so is no call
+        if payload == DESCRIBE:
+            return self._description
+        arguments = signature.read_arguments(payload)
+        if signature.is_stream:
+            items = self._items(message, arguments)
+            return items if message._is_stream or is_json(payload) else await self._listed(items)
+        try:
+            if self._is_plain or self.places is not None or signature.takes_context:
+                result = await self._run(message, arguments)
+            else:
+                result = await self._function(**arguments)
+        except Exception as error:
+            self._judge(error, message)
+            raise
+        return signature.write_result(result, is_json(payload))
+
+    def _judge(self, error: Exception, message: ReceivedMessage) -> None:
+        """Raise the answer for an error that the function lists, if a caller waits for it."""
+        is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
+        if isinstance(error, self._raises) and not is_refusal and message.message_type is MessageType.QUERY:
+            raise expected_error(error, self._raises) from error
+
+    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], CallContext | None]:
+        if not self._signature.takes_context:
+            return partial(self._function, **arguments), None
+        context = self._context(message, self.threads)
+        return partial(self._function, context, **arguments), context
+
+    async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
+        call, context = self._bound(message, arguments)
+        place = None if self.places is None else await _Place.taken(self.places, message)
+        try:
+            if not self._is_plain:
+                return await call()
+            result, error = await self.threads.run(call, place and place.shared())
+            if error is not None:
+                raise _as_failure(error)
+            return await result if hasattr(type(result), "__await__") else result
+        except asyncio.CancelledError:
+            if context is not None:
+                context._is_stopped = True
+            raise
+        finally:
+            if place is not None:
+                place.leave()
+
+    async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
+        call, context = self._bound(message, arguments)
+        write, as_json, skipped = self._signature.write_result, is_json(message.payload), message.offset
+        place = None if self.places is None else await _Place.taken(self.places, message)
+        try:
+            async with aclosing(self._from_thread(call, place) if self._is_plain else call()) as items:
+                try:
+                    async for item in items:
+                        if skipped:
+                            skipped -= 1
+                        else:
+                            yield write(item, as_json) + b"\n" if as_json else write(item, as_json)
+                except (asyncio.CancelledError, GeneratorExit):
+                    if context is not None:
+                        context._is_stopped = True
+                    raise
+        except Exception as error:
+            self._judge(error, message)
+            raise
+        finally:
+            if place is not None:
+                place.leave()
+
+    async def _from_thread(self, call: Callable[[], Any], place: _Place | None) -> AsyncGenerator[Any]:
+        """The items of what a plain function returns. Its ``finally`` blocks run in its thread, too."""
+        lane, items = Lane(self.threads, place and place.shared()), None
+        try:
+            items, error = await lane.run(partial(_begin, call))
+            while error is None and isinstance(items, Iterator):
+                item, error = await lane.run(partial(next, items, _END))
+                if item is _END:
+                    return
+                if error is None:
+                    yield item
+            if error is not None:
+                raise _as_failure(error)
+        finally:
+            if inspect.isgenerator(items):
+                lane.run(partial(_close, items, self.name))
+            lane.close()
+        async with aclosing(items):  # a plain decorator has returned an async generator
+            async for item in items:
+                yield item
+
+    async def _listed(self, items: AsyncGenerator[bytes]) -> bytes:
+        """All items as one MessagePack array, for a caller that wants one answer."""
+        parts, size = [], 0
+        async with aclosing(items):
+            async for item in items:
+                parts.append(msgspec.Raw(item))
+                size += len(item)
+                if size > self._most_bytes:  # such an answer is refused, with advice
+                    break
+        return msgspec.msgpack.encode(parts)
+
+
+class _Place:
+    """A call's place under ``concurrency``. It is free when the call's task and its thread have both left."""
+
+    __slots__ = ("_holders", "_places")
+
+    def __init__(self, places: Places) -> None:
+        self._places, self._holders = places, 1
+
+    @classmethod
+    async def taken(cls, places: Places, message: ReceivedMessage) -> _Place:
+        await places.enter(message)
+        return cls(places)
+
+    def shared(self) -> Callable[[], None]:
+        """Let a thread hold the place too. Returns how it leaves."""
+        self._holders += 1
+        return self.leave
+
+    def leave(self) -> None:
+        self._holders -= 1
+        if not self._holders:
+            self._places.leave()
+
+
+def _is_async_generator_function(function: Callable[..., Any]) -> bool:
+    return inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
+
+
+def _begin(call: Callable[[], Any]) -> Any:
+    items = call()
+    return items if is_streamed(items) else iter(items)
+
+
+def _close(items: Any, name: str) -> None:
+    try:
+        items.close()
+    except Exception:
+        logger.exception("the generator %s raised while it was closed", name)
+
+
+def _as_failure(error: BaseException) -> BaseException:
+    """The error of a thread as one that fails the call alone: ``sys.exit`` in a thread does not end a program."""
+    if isinstance(error, Exception) and not isinstance(error, StopIteration | StopAsyncIteration):
+        return error
+    failure = RuntimeError(f"the function raised {error!r}")
+    failure.__cause__ = error
+    return failure
