@@ -29,9 +29,9 @@ async def test_each_refusal_is_written_once_also_when_a_new_policy_starts_the_co
         (each.who, each.target, each.count, each.outcome) for each in written(tmp_path, AuditEvent.REQUEST_REFUSED)
     ]
     assert found == [("phone", "read door", *rest) for rest in ((3, "refused"), (2, "refused"), (1, "allowed"))]
-    assert [each.detail.split(";")[0] for each in written(tmp_path, AuditEvent.POLICY_APPLIED)] == [
+    assert [each.detail.split("; ")[-2] for each in written(tmp_path, AuditEvent.POLICY_APPLIED)] == [
         "is in force",
-        "is observed",
+        "beside it, another is observed",
     ]
 
 
