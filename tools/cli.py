@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import zmesh
 import zmesh.tools.assistant
 import zmesh.tools.authority
+import zmesh.tools.backup
 import zmesh.tools.completion
 import zmesh.tools.dead_letters
 import zmesh.tools.doctor

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from zmesh.model import (
 )
 from zmesh.tools.commands import CommandContext, in_rows
 from zmesh.tools.console import Report
+from zmesh.tools.door_socket import door_of
 from zmesh.tools.messages import parse_agent_id, parse_destination
 from zmesh.tools.options import (
     SWITCH,
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
         StoredDeadLetters,
     )
     from zmesh.security import Keystore
+    from zmesh.upkeep.file_service import FileClient
 
 
 @network_command(
@@ -88,7 +91,7 @@ async def purge(context: CommandContext, letter: int | None) -> Reports:
 
 
 async def list_in_node(context: CommandContext, node: str | None, waiting: bool = False) -> Reports:
-    """``node`` is this node, here and in the next functions, because ``NodeRuns`` passed the command on to it.
+    """``node`` is this node, here and in the next functions, if ``NodeRuns`` passed the command on to it.
 
     That never happens with ``waiting``, which needs a stopped node.
     """
@@ -102,7 +105,12 @@ async def replay_in_node(
     wanted = list(dict.fromkeys(letters))
     _check_there(wanted, await context.network.dead_letters())
     replayed = await context.network.replay_dead_letters(wanted, to=to)
-    if isinstance(to, int) and not context.is_there(to):
+    for report in _replay_reports(wanted, to, replayed, not isinstance(to, int) or context.is_there(to)):
+        yield report
+
+
+def _replay_reports(wanted: list[int], to: int | Capability | None, replayed: int, is_there: bool) -> Iterator[Report]:
+    if not is_there:
         waiting = f"no agent has the id {to} now: messages to it wait on this node's disk until one has"
         yield Report("", [waiting], beside_output=True, is_for_logs=True)
     line = f"{replayed} handed out again" if to is None else f"{replayed} sent to {_taker(to)}"
@@ -123,8 +131,7 @@ async def purge_in_node(
 ) -> Reports:
     wanted = _chosen(letters, every)
     _check_there(wanted or [], await context.network.dead_letters())
-    purged = await context.network.purge_dead_letters(wanted)
-    yield Report("purged", [f"{purged} purged"], {"letters": wanted, "purged": purged})
+    yield _purge_report(wanted, await context.network.purge_dead_letters(wanted))
 
 
 def _chosen(letters: Sequence[int], every: bool) -> list[int] | None:
@@ -147,7 +154,12 @@ KEPT_BY = Argument("--node", "the node (default: the only one here with stored m
 def list_on_disk(choice: ClientChoice, node: str | None, waiting: bool = False) -> list[Report]:
     if waiting:
         return _with_stopped(choice, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
-    return _with_stored(choice, node, lambda stored: _letter_reports(stored.all() if stored else []))
+    return _with_letters(
+        choice,
+        node,
+        lambda stored: _letter_reports(stored.all() if stored else []),
+        lambda running: _letter_reports(running.dead_letters()),
+    )
 
 
 @disk_command(
@@ -176,7 +188,11 @@ def replay_on_disk(
             line = f"{replayed} of {len(wanted)} go to agent {to} when the node starts"
         return [Report("replayed", [line], {"letters": wanted, "replayed": replayed})]
 
-    return _with_stored(choice, node, replay)
+    def replay_running(running: FileClient) -> list[Report]:
+        _check_there(wanted, running.dead_letters())
+        return list(_replay_reports(wanted, to, *running.replay(wanted, to)))
+
+    return _with_letters(choice, node, replay, replay_running)
 
 
 @disk_command(
@@ -209,10 +225,17 @@ def purge_on_disk(
 
     def purge(stored: StoredDeadLetters | None) -> list[Report]:
         _check_there(wanted or [], stored.all() if stored else [])
-        purged = stored.purge(wanted) if stored else 0
-        return [Report("purged", [f"{purged} purged"], {"letters": wanted, "purged": purged})]
+        return [_purge_report(wanted, stored.purge(wanted) if stored else 0)]
 
-    return _with_stored(choice, node, purge)
+    def purge_running(running: FileClient) -> list[Report]:
+        _check_there(wanted or [], running.dead_letters())
+        return [_purge_report(wanted, running.purge(wanted))]
+
+    return _with_letters(choice, node, purge, purge_running)
+
+
+def _purge_report(wanted: list[int] | None, purged: int) -> Report:
+    return Report("purged", [f"{purged} purged"], {"letters": wanted, "purged": purged})
 
 
 def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
@@ -223,8 +246,33 @@ def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
 
 
 def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Report]:
-    purged = stored.purge_waiting(to) if stored else 0
-    return [Report("purged", [f"{purged} purged"], {"letters": [], "purged": purged})]
+    return [_purge_report([], stored.purge_waiting(to) if stored else 0)]
+
+
+def _with_letters(
+    choice: ClientChoice,
+    node: str | None,
+    on_stopped: Callable[[StoredDeadLetters | None], list[Report]],
+    on_running: Callable[[FileClient], list[Report]],
+) -> list[Report]:
+    """Act on a node's file, or ask the program that has it open. Raises ``NodeRuns`` if that cannot be asked."""
+    from zmesh.upkeep.file_service import FileClient, NoFileService  # slow to import
+
+    try:
+        return _with_stored(choice, node, on_stopped)
+    except NodeRuns as error:
+        name = error.node_id
+    config = choice.network_config()
+    pid = next((each.pid for each in keystore_of(config).running() if each.node_id == name), None)
+    if pid is None:
+        return _with_stored(choice, node, on_stopped)
+    try:
+        client = FileClient(door_of(config, name).parent, pid, choice.timeout, greeting_s=choice.timeout)
+    except NoFileService as error:
+        text = f"the node {name!r} is running (process {pid}), and cannot be asked: {error}. Stop it first"
+        raise NodeRuns(name, text) from None
+    with closing(client):
+        return on_running(client)
 
 
 def _with_stopped(
@@ -258,21 +306,14 @@ def _with_stored(
 def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
     running = {node.node_id: node.pid for node in keystore.running()}
     journals = keystore.journals()
-    naming = ""
     if name is None:
         if len(journals) > 1:
             raise UsageError(f"several nodes here have stored messages: say which with --node, {' or '.join(journals)}")
         name = next(iter(journals), None)
-        naming = f"name it with --node {name}, or "
     elif name not in journals and name not in keystore.names():
         raise UsageError(f"no node {name!r} here (--node; there are: {', '.join(keystore.names()) or 'none'})")
     if name in running:
-        raise NodeRuns(
-            name,
-            f"the node {name!r} is running (process {running[name]}), and only it can open its dead letters: in a "
-            f"program of your own, call network.dead_letters(); for a zmesh-node, {naming}type 'dead-letters', "
-            "'replay N' or 'purge N' at its own prompt; or stop it first",
-        )
+        raise NodeRuns(name, f"the node {name!r} is running (process {running[name]}): stop it first")
     return None if name is None else journals.get(name)
 
 

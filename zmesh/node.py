@@ -46,6 +46,7 @@ from zmesh.security.sealing import Sealer
 from zmesh.state.state import StateHost
 from zmesh.state.strong.voters import tenure_of
 from zmesh.statistics import Statistics
+from zmesh.upkeep.file_service import FileService
 
 logger = logging.getLogger("zmesh")
 
@@ -140,6 +141,7 @@ class Node:
             self.plane.runtime.least_wait_s,
         )
         self.durable = self._make_durable()
+        self._files = FileService(credentials.directory, self.durable, self.registry, self.auditor, self._incidents)
         self.shared = self._make_shared()
         self.messenger = self._make_messenger()
         self._partitions = Partitions(self.plane.runtime, self.registry, self.shared.has_majority)
@@ -407,6 +409,7 @@ class Node:
         self.messenger.groups.start()
         await self.durable.start()
         self.shared.start()
+        self._files.start()
         if self.config.node_id is None and not self.config.client:
             self.plane.runtime.tasks.spawn(report_messages_elsewhere(self.credentials.idle_journals, self._incidents))
         self._search = self._planes.new_search(
@@ -571,6 +574,7 @@ class Node:
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
         """Say goodbye to the mesh, and close everything. ``leaving`` is that of ``finish``."""
+        await self._files.close()
         if self._peer_cache is not None:
             await self._peer_cache.stop()
         if self._search is not None:

@@ -59,6 +59,10 @@ class NodeCredentials(Protocol):
         """Addresses of other nodes from the join string."""
 
     @property
+    def directory(self) -> Path | None:
+        """The directory of the node's files; None if it has none on a real disk."""
+
+    @property
     def journal(self) -> MessageStorage | None:
         """The storage of durable messages; None if there is none."""
 

@@ -453,6 +453,11 @@ class KeystoreCredentials(Struct, frozen=True):
         return self.claim.incarnation
 
     @property
+    def directory(self) -> Path | None:
+        path = self.claim.journal
+        return None if path is None else path.parent
+
+    @property
     def journal(self) -> MessageStorage | None:
         path = self.claim.journal
         return None if path is None else MessageFile(path)
@@ -543,6 +548,8 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
     invitation = parse_join_string(config.join) if config.join is not None else None
     if invitation is not None:
         keystore = Keystore(config.home, config.mesh or invitation.mesh)
+        if not config.client:
+            keystore.check_key()  # before the invitation is used up
         _enrol(keystore, invitation, config, is_abandoned)
     else:
         keystore = Keystore(config.home, config.mesh_name)

@@ -70,7 +70,7 @@ from zmesh.security.certificates import (
     prove,
     sign,
 )
-from zmesh.security.encrypt import EncryptedFiles, encrypt_mesh
+from zmesh.security.encrypt import EncryptedFiles, check_key, encrypt_mesh
 from zmesh.security.keys import (
     AuthorityFile,
     FileLock,
@@ -291,6 +291,8 @@ class Keystore:
         ``KeystoreError``, for example if the name is taken, or the machine's certificate has expired.
         """
         mesh = self._mesh()
+        if not client:
+            self.check_key()
         issuer = self._issuer(mesh)
         with self._nodes.guard():
             if client:
@@ -433,6 +435,10 @@ class Keystore:
         if running:
             raise UsageError(f"a running node uses its files: stop {running} first")
         return encrypt_mesh(self._directory)
+
+    def check_key(self) -> None:
+        """Raise ``KeystoreError`` if this machine's files are encrypted, and their key is missing or wrong."""
+        check_key(self._directory)
 
     def state_files(self) -> dict[str, StateFiles]:
         """The files of shared state, by node. They may not exist."""

@@ -23,7 +23,9 @@ from zmesh.core.strong import KeyValueStore
 from zmesh.errors import JournalError
 from zmesh.security.audit import AuditEvent, note_on_files
 from zmesh.state.strong.disk import load_store
+from zmesh.storage.encryption import KEY_VARIABLE, find_key, looks_encrypted
 from zmesh.storage.files import (
+    PAGE_BYTES,
     JournalLoss,
     Schema,
     Unreadable,
@@ -153,6 +155,7 @@ def _kind_of(copy: Path, path: Path) -> Schema:
     log = with_suffix_added(copy, "-wal")
     if log.exists() and log.stat().st_size > 0:
         raise Unreadable("it has a write-ahead log beside it, so it is not a finished copy")
+    _check_key(copy, path)
     with closing(connect_to_read(copy, like=path)) as connection:
         connection.text_factory = bytes
         schema = next((kind for kind in _KINDS if has_tables_of(connection, kind)), None)
@@ -162,6 +165,29 @@ def _kind_of(copy: Path, path: Path) -> Schema:
         if connection.execute("PRAGMA user_version").fetchone() != (schema.version,):
             raise Unreadable("its schema is one that no version of zmesh has written")
     return schema
+
+
+def _check_key(copy: Path, path: Path) -> None:
+    """Raise ``JournalError`` for a copy that may be good, and that this machine cannot read as it is."""
+    with copy.open("rb") as file:
+        first_page = file.read(PAGE_BYTES)
+    if first_page.startswith(b"zmesh backup "):
+        raise JournalError(f"{copy} is the backup of a whole machine: restore it with 'zmesh restore'")
+    if not looks_encrypted(first_page):
+        return
+    if find_key(path) is None:
+        raise JournalError(
+            f"the copy {copy} is encrypted, and the files of this machine are not: name its key with {KEY_VARIABLE}, "
+            "run 'zmesh encrypt', and restore it again"
+        )
+    with closing(connect_to_read(copy, like=path)) as connection:
+        try:
+            connection.execute("PRAGMA user_version").fetchone()
+        except sqlite3.DatabaseError:
+            raise JournalError(
+                f"the copy {copy} is encrypted with another key than the files of this machine, or its first page is "
+                "damaged: restore it on a machine that was encrypted with its key"
+            ) from None
 
 
 def _renew(connection: sqlite3.Connection, schema: Schema) -> None:
@@ -174,9 +200,14 @@ def _renew(connection: sqlite3.Connection, schema: Schema) -> None:
     damage = [loss.detail for loss in schema.check(connection) if loss.cause.startswith("corrupt")]
     if damage:
         raise Unreadable(damage[0])
+    mark_restored(connection, schema)
+    connection.execute("COMMIT")
+
+
+def mark_restored(connection: sqlite3.Connection, schema: Schema) -> None:
+    """Give a file a new id, and mark all its parts, in the caller's transaction."""
     renew_id(connection)
     mark_damaged(connection, range(schema.parts), RESTORED)
-    connection.execute("COMMIT")
 
 
 def _check_not_in_use(path: Path) -> None:
@@ -205,6 +236,22 @@ def _create_new_group(path: Path, node_id: str) -> None:
         _write_snapshot(log, _replayed(log, log.load_now()), node_id)
     finally:
         journal.close()
+
+
+def leap_if_alone(path: Path, node_id: str) -> bool:
+    """Let a restored strong store go on with higher fencing tokens, if this node is its only member. Returns if it is.
+
+    With several members, it stays as it is: they have later tokens, or must all compute the same ones.
+    """
+    with closing(Journal(path, RAFT_FILE)) as journal:
+        log = RaftLog(journal)
+        found = log.load_now()
+        changes = [each.payloads[-1] for each in found.entries if each.kind == EntryKind.CONFIGURATION]
+        members = changes[-1] if changes else found.snapshot.configuration if found.snapshot is not None else b""
+        is_alone = not log.damage and members == Configuration((node_id,)).to_bytes()
+        if is_alone:
+            _write_snapshot(log, _replayed(log, found), node_id)
+    return is_alone
 
 
 def _replayed(log: RaftLog, found: StoredLog) -> tuple[KeyValueStore, int, int]:

@@ -13,6 +13,7 @@ import hashlib
 import json
 import os
 import sqlite3
+import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
@@ -35,6 +36,7 @@ VERSION: Final = 1
 KEY_BYTES: Final = 32
 LEVELS: Final = 4  # directories above a file: HOME/MESH/nodes/NAME/state.sqlite
 PLAIN_HEADER: Final = b"SQLite format 3\0"
+BYTE_VALUES: Final = 256
 INSTALL: Final = 'pip install "zmesh-agents[encryption]"'
 
 
@@ -101,8 +103,11 @@ def key_file(directory: Path) -> Path:
 
 
 def read_key(directory: Path) -> StorageKey | None:
-    """Read the key from its file; None if there is no file. Raises ``JournalError``."""
-    path = key_file(directory)
+    """Read the key of a mesh's directory; None if there is no file. Raises ``JournalError``."""
+    return read_key_file(key_file(directory))
+
+
+def read_key_file(path: Path) -> StorageKey | None:
     try:
         text = path.read_text(encoding="utf-8-sig").strip()  # some editors begin a file with a byte-order mark
         if len(text) == 2 * KEY_BYTES:
@@ -126,6 +131,11 @@ def is_plain(path: Path) -> bool:
             return file.read(len(PLAIN_HEADER)) == PLAIN_HEADER
     except FileNotFoundError:
         return False
+
+
+def looks_encrypted(page: bytes) -> bool:
+    """Whether the first page of a file is as random as an encrypted one, which has no header."""
+    return not page.startswith(PLAIN_HEADER) and len(set(page)) == BYTE_VALUES and len(zlib.compress(page)) > len(page)
 
 
 def connect_encrypted(path: str, key: StorageKey, page_bytes: int, **options: Any) -> sqlite3.Connection:

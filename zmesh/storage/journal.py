@@ -24,12 +24,14 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final, Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from zmesh.errors import JournalError
 from zmesh.storage.files import JournalLoss, Schema, explain, is_of_full_disk, open_file, spare_pages
@@ -47,6 +49,7 @@ Sink = Callable[[sqlite3.Connection, Sequence[Row]], None]
 
 MAX_GROUP_TASKS: Final = 4096  # so that the first of many tasks need not wait for all of them
 COPIED_PAGES: Final = 64  # between two commits, while a copy is made: half a millisecond
+HOLD_S: Final = 1.0  # the longest that commits wait for the copies of other journals; usually it is milliseconds
 IDLE_S: Final = 0.03  # the longest delay of a task that may wait for others
 REST_S: Final = 1.0  # time without tasks before free pages are returned to the disk
 RETURNED_PAGES: Final = 256  # of 8 KiB, at once: a task that arrives meanwhile waits for some milliseconds
@@ -54,6 +57,7 @@ FEW_PAGES: Final = 8  # the same on a full disk: the pages that move pass throug
 SMALL_BYTES: Final = 4096  # a command of this size may be one that deletes, so it may use the disk's headroom
 # These errors fail the whole transaction, whichever statement caused them.
 _OF_THE_DISK: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
+_opened: WeakValueDictionary[Path, Journal] = WeakValueDictionary()
 
 
 class Journal:
@@ -92,11 +96,18 @@ class Journal:
         self._is_ending = False  # used by the journal's thread only
         # how long to wait for a task before ``_give_back``; None: there is nothing to return
         self._rest_s: float | None = REST_S
-        self._copies: deque[tuple[sqlite3.Connection, SimpleQueue[Exception | None]]] = deque()
+        self._copies: deque[JournalCopy] = deque()
         self._new_losses: list[JournalLoss] = []  # of the tasks in the present transaction
         self._report_opening(opened.losses)
         self._thread = threading.Thread(target=self._run, name="zmesh-journal", daemon=True)
         self._thread.start()
+        _opened[path] = self
+
+    @staticmethod
+    def open_at(path: Path) -> Journal | None:
+        """The journal that this process has open there, if any."""
+        journal = _opened.get(path)
+        return None if journal is None or journal.is_closed else journal
 
     def submit(
         self,
@@ -159,18 +170,22 @@ class Journal:
 
     def copy_into(self, target: sqlite3.Connection) -> None:
         """Copy everything into an empty database. Blocks until that is done; commits continue meanwhile."""
-        ended: SimpleQueue[Exception | None] = SimpleQueue()
+        copy = self.begin_copy(target)
+        try:
+            copy.wait_until_ready()
+            copy.finish(holds=False)
+            copy.wait_until_whole()
+        finally:
+            copy.release()
 
-        def begin(error: Exception | None) -> None:
-            if error is None:
-                self._copies.append((target, ended))
-            else:
-                ended.put(error)
-
-        self.submit(_nothing, settled=begin)
-        error = ended.get()
-        if error is not None:
-            raise error
+    def begin_copy(self, target: sqlite3.Connection) -> JournalCopy:
+        """Begin to copy everything into an empty database, which the journal's thread uses until the copy has ended."""
+        copy = JournalCopy(target, self)
+        try:
+            self.submit(_nothing, settled=lambda error: self._copies.append(copy) if error is None else copy.end(error))
+        except JournalError as error:
+            copy.end(error)
+        return copy
 
     def report_loss(self, loss: JournalLoss) -> None:
         """Report damage found by a task. Call it in the task; the loss is reported and counted after the commit."""
@@ -194,8 +209,9 @@ class Journal:
         while not self._is_ending:
             self._turn()
             while self._copies:
-                target, ended = self._copies.popleft()
-                ended.put(self.copy(target))
+                copy = self._copies.popleft()
+                copy.end(self.copy(copy))
+                copy.hold()
         try:
             self.connection.close()
         except sqlite3.Error:
@@ -235,23 +251,40 @@ class Journal:
             with self._reserve.lent():
                 self.connection.executescript(f"PRAGMA incremental_vacuum({min(count, FEW_PAGES)})")
 
-    def copy(self, target: sqlite3.Connection) -> Exception | None:
-        """Copy the file step by step, and commit tasks between the steps.
+    def copy(self, copy: JournalCopy) -> Exception | None:
+        """Copy the file step by step, and commit tasks between the steps. The last step waits until it is due.
 
         The same connection does both, so SQLite puts those commits into the copy too.
         """
+        least_left = float("inf")
 
-        def go_on(*progress: int) -> None:
-            if self._is_ending:
+        def may_commit() -> bool:
+            if self._is_ending or copy.is_released:
                 raise JournalError(f"the journal {self.path} was closed before its copy was whole: copy it again")
-            if not self.queue.empty():
+            return not copy.is_due
+
+        def go_on(status: int, left: int, total: int) -> None:
+            nonlocal least_left
+            if status == sqlite3.SQLITE_DONE:
+                return
+            if left < least_left and may_commit() and not self.queue.empty():  # so the copy outruns any growth
+                least_left = left
+                self._turn()
+            while may_commit() and self._pages() - (total - left) <= COPIED_PAGES:
+                copy.ready.set()
                 self._turn()
 
         try:
-            self.connection.backup(target, pages=COPIED_PAGES, progress=go_on)
+            go_on(sqlite3.SQLITE_OK, self._pages(), self._pages())
+            self.connection.backup(copy.target, pages=COPIED_PAGES, progress=go_on)
         except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
+            if is_of_full_disk(error):
+                return JournalError(f"there is no room for a copy of {self.path}, the disk is full: free space there")
             return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
         return None
+
+    def _pages(self) -> int:
+        return int(self.connection.execute("PRAGMA page_count").fetchone()[0])
 
     def _collect(self) -> tuple[list[JournalTask[Any]], bool]:
         """The next group of tasks, and whether it is the last one."""
@@ -412,6 +445,63 @@ class Journal:
             losses = [JournalLoss("corrupt_journal", f"{self.reason}; the file is now {self.set_aside}"), *losses]
         self._new_losses = losses
         self.tell([])
+
+
+class JournalCopy:
+    """A copy that follows its journal's commits until ``finish``. From then until ``release`` nothing is committed.
+
+    So copies of several journals show one moment if all are whole before the first is released. Any thread may use it.
+    """
+
+    def __init__(self, target: sqlite3.Connection, journal: Journal) -> None:
+        self.target = target
+        self.is_due = False
+        self.ready = threading.Event()  # one short step is left, or the copy has failed
+        self._journal = journal
+        self._ended, self._released = threading.Event(), threading.Event()
+        self._error: Exception | None = None
+        self._holds = False
+
+    @property
+    def is_released(self) -> bool:
+        return self._released.is_set()
+
+    def wait_until_ready(self) -> None:
+        """Raises ``JournalError``."""
+        self.ready.wait()
+        if self._error is not None:
+            raise self._error
+
+    def finish(self, *, holds: bool = True) -> None:
+        self._holds, self.is_due = holds, True
+        self._wake()
+
+    def wait_until_whole(self) -> None:
+        """Raises ``JournalError``."""
+        self._ended.wait()
+        if self._error is not None:
+            raise self._error
+
+    def release(self) -> bool:
+        """Give an unfinished copy up. Returns whether commits have waited until now."""
+        self._released.set()
+        self._wake()
+        return self._holds
+
+    def end(self, error: Exception | None) -> None:
+        self._error = error
+        self.ready.set()
+        self._ended.set()
+
+    def hold(self) -> None:
+        """Called on the journal's thread."""
+        if self._holds and self._error is None and not self._released.wait(HOLD_S):
+            self._holds = False
+
+    def _wake(self) -> None:
+        if not self._ended.is_set():
+            with suppress(JournalError):  # it is closed, which wakes it too
+                self._journal.submit(_nothing)
 
 
 def wait_for(ask: Callable[[Done[T]], object]) -> T:

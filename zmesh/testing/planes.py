@@ -737,6 +737,10 @@ class SimulatedCredentials:
     ) -> None:
         await asyncio.get_running_loop().create_future()
 
+    @property
+    def directory(self) -> None:
+        return None
+
     async def is_disk_full(self) -> bool:
         capacity = self._host.disk.conditions.capacity_bytes
         return capacity is not None and self._host.disk.used_bytes >= capacity

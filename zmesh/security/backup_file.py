@@ -1,0 +1,179 @@
+"""The file of ``zmesh backup``: the files of one mesh's directory, with a checksum over everything.
+
+    zmesh backup 1          the format's number, and a line break
+    FRAME                   ``BackupHeader`` as JSON
+    FRAME FRAME...          for each file: its ``BackupEntry`` as JSON, then its contents in pieces
+    an empty FRAME
+    32 bytes                BLAKE2b of all before
+    32 bytes                BLAKE2b of those 32, keyed if the machine's files are encrypted
+
+A frame is a length of four bytes, the highest first, and so many bytes. If the machine's files are encrypted, so is
+each frame after the header, because the keys in them would let a thief join the mesh.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import os
+import re
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import BinaryIO, Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+from nacl.exceptions import CryptoError
+from nacl.secret import SecretBox
+
+from zmesh.errors import JournalError
+from zmesh.storage.encryption import StorageKey
+
+T = TypeVar("T")
+
+FORMAT: Final = 1
+PIECE_BYTES: Final = 1024 * 1024
+MAX_FRAME_BYTES: Final = PIECE_BYTES + 64  # with the nonce and the tag
+MAX_DEPTH: Final = 16  # parts of a path; it ends a circle of links too
+HASH_BYTES: Final = 32
+_LENGTH: Final = struct.Struct("!I")
+_FIRST_LINE: Final = re.compile(rb"zmesh backup (\d{1,6})\n")
+
+
+class BackupHeader(Struct, frozen=True, kw_only=True):
+    """What anybody can read in a backup."""
+
+    mesh: str  # the name of the directory
+    mesh_id: str
+    machine: str  # the name that the founding machine gives to a node without one
+    made_ms: int
+    software: str
+    key_id: str = ""  # of the ``StorageKey``; empty if nothing is encrypted
+
+
+class BackupEntry(Struct, frozen=True):
+    path: str  # below the mesh's directory
+    size: int
+    changed_ms: int
+
+
+class _Cipher:
+    def __init__(self, key: StorageKey | None) -> None:
+        self.box = SecretBox(key.derive("backup")) if key is not None else None
+        self._signing = key.derive("backup end") if key is not None else b""
+
+    def signed(self, digest: bytes) -> bytes:
+        return hashlib.blake2b(digest, key=self._signing, digest_size=HASH_BYTES).digest()
+
+
+def _json(value: Struct) -> bytes:
+    return json.dumps(msgspec.structs.asdict(value)).encode()  # unlike msgspec, it takes names that are not UTF-8
+
+
+class BackupWriter:
+    """Raises ``OSError``."""
+
+    def __init__(self, file: BinaryIO, header: BackupHeader, key: StorageKey | None) -> None:
+        self._file, self._cipher = file, _Cipher(key)
+        self._hash = hashlib.blake2b(digest_size=HASH_BYTES)
+        self._write(b"zmesh backup %d\n" % FORMAT)
+        self._write_frame(_json(header))
+
+    def add(self, entry: BackupEntry, source: BinaryIO) -> None:
+        self._write_sealed(_json(entry))
+        for begin in range(0, entry.size, PIECE_BYTES):
+            self._write_sealed(source.read(min(PIECE_BYTES, entry.size - begin)))
+
+    def end(self) -> None:
+        self._write_frame(b"")
+        self._file.write(self._hash.digest() + self._cipher.signed(self._hash.digest()))
+
+    def _write_sealed(self, data: bytes) -> None:
+        self._write_frame(data if self._cipher.box is None else self._cipher.box.encrypt(data))
+
+    def _write_frame(self, data: bytes) -> None:
+        self._write(_LENGTH.pack(len(data)))
+        self._write(data)
+
+    def _write(self, data: bytes) -> None:
+        self._hash.update(data)
+        self._file.write(data)
+
+
+class BackupReader:
+    """Raises ``JournalError`` for what is no backup or not a whole one, and ``OSError``."""
+
+    def __init__(self, file: BinaryIO, name: Path) -> None:
+        """Reads the whole file for its checksum, so that damage is never mistaken for a wrong key."""
+        self._file, self._name = file, name
+        self._check_format(file.readline(32))
+        begin = file.tell()
+        self._digest, self._signature = self._check_sum()
+        file.seek(begin)
+        self.header = self._parsed(self._read_frame(), BackupHeader)
+
+    def _check_format(self, line: bytes) -> None:
+        found = _FIRST_LINE.fullmatch(line)
+        if found is None:
+            raise JournalError(
+                f"{self._name} is no file of 'zmesh backup', or its beginning is damaged: name another one. A copy of "
+                "'zmesh state backup' is restored by 'zmesh state restore'"
+            )
+        if int(found[1]) > FORMAT:
+            raise JournalError(f"the backup {self._name} has format {int(found[1])}, of a newer zmesh: upgrade")
+
+    def _check_sum(self) -> tuple[bytes, bytes]:
+        left, digest = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES, hashlib.blake2b(digest_size=HASH_BYTES)
+        self._file.seek(0)
+        while left > 0 and (piece := self._file.read(min(left, PIECE_BYTES))):
+            digest.update(piece)
+            left -= len(piece)
+        if self._file.read(HASH_BYTES) != digest.digest():
+            raise self.damaged("its checksum is wrong")
+        return digest.digest(), self._file.read(HASH_BYTES)
+
+    def files(self, key: StorageKey | None) -> Iterator[tuple[BackupEntry, Iterator[bytes]]]:
+        """Each file with its pieces, which must be read before the next. No path leaves the directory."""
+        cipher = _Cipher(key)
+        if not hmac.compare_digest(cipher.signed(self._digest), self._signature):
+            raise self.damaged("its end does not fit its contents")
+        while frame := self._read_frame():
+            entry = self._parsed(self._opened(frame, cipher), BackupEntry)
+            parts = entry.path.split("/")
+            if len(parts) > MAX_DEPTH or "\0" in entry.path or {"", ".", ".."} & set(parts):
+                raise JournalError(
+                    f"the backup {self._name} has the path {entry.path!r:.200}, which is not within the home "
+                    "directory: zmesh has not made this file, so do not trust it"
+                )
+            yield entry, self._pieces(entry.size, cipher)
+
+    def _pieces(self, left: int, cipher: _Cipher) -> Iterator[bytes]:
+        while left:
+            piece = self._opened(self._read_frame(), cipher)
+            if not 0 < len(piece) <= left:
+                raise self.damaged("a file in it does not have its size")
+            left -= len(piece)
+            yield piece
+
+    def _read_frame(self) -> bytes:
+        head = self._file.read(_LENGTH.size)
+        if len(head) < _LENGTH.size or (size := _LENGTH.unpack(head)[0]) > MAX_FRAME_BYTES:
+            raise self.damaged("a part of it has an impossible length")
+        return self._file.read(size)
+
+    def _opened(self, frame: bytes, cipher: _Cipher) -> bytes:
+        try:
+            return frame if cipher.box is None else cipher.box.decrypt(frame)
+        except (CryptoError, ValueError):
+            raise self.damaged("a part of it cannot be decrypted") from None
+
+    def _parsed(self, data: bytes, kind: type[T]) -> T:
+        try:
+            return msgspec.convert(json.loads(data), kind)
+        except (ValueError, msgspec.MsgspecError, RecursionError):
+            raise self.damaged("a part of it cannot be read") from None
+
+    def damaged(self, why: str) -> JournalError:
+        return JournalError(f"the backup {self._name} is damaged or cut off ({why}): copy it again, or take another")
