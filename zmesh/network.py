@@ -587,21 +587,28 @@ class AgentNetwork:
         """
         return self._own.policy.explain(question)
 
-    def allows_roles(self, roles: Sequence[str], act: Act, target: str | int) -> bool:
-        """Whether the policy in force allows an act to a party with one of these roles.
+    def allows_roles(self, roles: Sequence[str] | None, act: Act, target: str | int) -> bool:
+        """Whether the policy in force allows an act to a party with one of these roles; for None, to this node.
 
         This is for programs that act for others, as the gateway does. ``target`` is a capability, a group, a key or a
-        lock, depending on ``act``, or the id of the agent that receives a message. Raises ``NotJoined``.
+        lock, depending on ``act``, or, with roles, the id of the agent that receives a message. Raises ``NotJoined``.
         """
-        return self._joined.plane.runtime.access.allows_roles(tuple(roles), act, *self._reached(act, target))
+        access = self._joined.plane.runtime.access
+        if roles is None:
+            return access.allows(act, str(target))
+        return access.allows_roles(tuple(roles), act, *self._reached(act, target))
 
-    def check_roles(self, roles: Sequence[str], act: Act, target: str | int, *, who: str = "") -> None:
+    def check_roles(self, roles: Sequence[str] | None, act: Act, target: str | int, *, who: str = "") -> None:
         """Raise ``Refused`` unless ``allows_roles`` is true.
 
-        ``zmesh policy observe`` and the audit log count these refusals for ``who``, such as ``token anna``, or else for
-        this node.
+        ``zmesh policy observe`` and the audit log count these refusals, and those of an observed policy, for ``who``,
+        such as ``token anna``, or else for this node.
         """
-        self._joined.plane.runtime.access.check_roles(tuple(roles), act, *self._reached(act, target))
+        access = self._joined.plane.runtime.access
+        if roles is None:
+            access.check(act, str(target))
+        else:
+            access.check_roles(tuple(roles), act, *self._reached(act, target), who)
 
     def on_policy_change(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call ``callback()`` when a policy is applied, observed or removed here. Returns a function that ends this.

@@ -21,7 +21,7 @@ import msgspec
 
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UsageError
 from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest
-from zmesh.gateway.memberships import OFFER, Memberships
+from zmesh.gateway.memberships import OFFER, GroupPaused, Memberships
 from zmesh.gateway.nesting import for_json
 from zmesh.gateway.rights import Door, Permit, Rights
 from zmesh.gateway.state import OutsiderState
@@ -153,6 +153,8 @@ class Inbox:
     def sift(self, hears: Callable[[str | None], bool]) -> None:
         """Drop the messages of groups that the assistant may not hear any more."""
         for letter in [letter for letter in self._letters.values() if not hears(letter.message.group)]:
+            if letter.message.to_agent is not None and not letter.outcome.done():
+                letter.outcome.set_exception(GroupPaused(letter.message.group))
             self._end(letter)
         self._read_last = [letter for letter in self._read_last if hears(letter.message.group)]
 
@@ -334,7 +336,11 @@ class Assistant:
         return agent
 
     def _take(self, message: AgentMessage) -> Awaitable[bytes | None] | None:
-        return self.inbox.take(message) if self._memberships.hears(message.group) else None
+        if self._memberships.hears(message.group):
+            return self.inbox.take(message)
+        if message.to_agent is not None:
+            raise GroupPaused(message.group)
+        return None
 
     def close(self) -> None:
         """Stop following the assistant's rights, because its agent is closed."""

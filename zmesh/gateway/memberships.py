@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from zmesh.errors import NetworkError, Refused
+from zmesh.errors import HandledElsewhere, NetworkError, Refused
+from zmesh.gateway.rights import SUBSCRIBE
 
 if TYPE_CHECKING:
     from zmesh import Agent
@@ -14,7 +15,13 @@ if TYPE_CHECKING:
     from zmesh.process.tasks import Tasks
 
 OFFER: Final = "offer"
-SUBSCRIBE: Final = "subscribe to"
+
+
+class GroupPaused(HandledElsewhere):
+    """Fails the handler of a message that its sender waits for, so that a durable one is kept, and tried again."""
+
+    def __init__(self, group: str | None) -> None:
+        super().__init__(f"its receiver may not hear the group {group!r} now")
 
 
 class _Terms(NamedTuple):

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 LOOK_S: Final = 1.0  # between two looks at the tokens of callers that are only waiting
 MAX_REVOKED: Final = 1000  # tokens whose names are remembered, for the audit log
+SUBSCRIBE: Final = "subscribe to"
+NODE_RULE: Final = "the rights of the gateway's machine"
 HOW_TO_GET_IN: Final = "type 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 
 Listener = Callable[[], None]
@@ -73,10 +75,20 @@ class Rights:
 
     def may(self, act: str, target: str | int) -> bool:
         """Whether the act is allowed. Nothing is counted or remembered: this is for leaving things out of lists."""
-        return True
+        return self._node_may(act, target)
+
+    def _node_may(self, act: str, target: str | int) -> bool:
+        """The node checks a group only when it is joined, and what its own agents publish would go on arriving."""
+        return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
         """Raise ``Refused`` unless the act is allowed. Refusals are counted, also those of an observed policy."""
+        if not self._node_may(act, target):
+            try:
+                self.network.check_roles(None, zmesh.security.Act(act), target)
+            except Refused as error:
+                self._refused(error, "node", f"{act} {target}", NODE_RULE)
+                raise
 
     def check(self, act: str, target: str | int) -> None:
         """``decide`` now, and again at each change for as long as the running request lasts."""
@@ -94,7 +106,7 @@ class Rights:
     def note(self, error: BaseException | None) -> None:
         """Count the error with which a request has ended, if this node or another one has refused it."""
         if isinstance(error, Refused) and error not in _noted:
-            self._refused(error, "node", "", "the rights of the gateway's machine")
+            self._refused(error, "node", "", NODE_RULE)
 
     def _refused(self, error: Refused, cause: str, what: str = "", rule: str = "") -> Refused:
         _noted.add(error)
@@ -167,8 +179,10 @@ class Caller(Rights):
 
     def may(self, act: str, target: str | int) -> bool:
         roles = self._token.roles
-        return self._is_within_limits(act, target) and (
-            not roles or self.network.allows_roles(roles, zmesh.security.Act(act), target)
+        return (
+            self._is_within_limits(act, target)
+            and (not roles or self.network.allows_roles(roles, zmesh.security.Act(act), target))
+            and self._node_may(act, target)
         )
 
     def decide(self, act: str, target: str | int) -> None:
@@ -182,6 +196,8 @@ class Caller(Rights):
             except Refused as error:
                 self._refused(error, "policy")  # the node logs it with the other refusals of the policy
                 raise
+        if act == SUBSCRIBE:
+            super().decide(act, target)
 
     def _is_within_limits(self, act: str, target: str | int) -> bool:
         if (limits := self._limits) is None:

@@ -43,7 +43,7 @@ from zmesh.gateway.flow import (
     StreamWindow,
     content_of,
 )
-from zmesh.gateway.memberships import Memberships
+from zmesh.gateway.memberships import GroupPaused, Memberships
 from zmesh.gateway.nesting import for_json, outline
 from zmesh.gateway.protocol import Codec, Line, check_content, check_size
 from zmesh.gateway.rights import Caller, Permit
@@ -446,7 +446,7 @@ class Session:
         check_size("a message", message.payload)
         await self.buffer.room()
         if not self._hears(message):
-            raise ClientError(f"this client of a gateway may not hear the group {message.group!r} any more")
+            raise GroupPaused(message.group)
         self._last_work = number = self._last_work + 1
         work = self._works[number] = ClientWork(message)
         text, data = content_of(message.payload)

@@ -54,6 +54,12 @@ class OutsiderState:
         """Whether both the caller and the node may read a key."""
         return self._state.may_read(key) and self._rights.may(READ, key)
 
+    def _shows(self, key: str) -> bool:
+        """Whether a list or a watch has a key. It is counted if an observed policy would leave it out."""
+        if is_shown := self.may_read(key):
+            self._rights.decide(READ, key)
+        return is_shown
+
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def contents(self, key: str) -> dict[str, Any]:
@@ -84,7 +90,7 @@ class OutsiderState:
 
     async def keys(self, prefix: str) -> list[str]:
         """The keys with a prefix that the caller may read."""
-        return [key for key in await self._state.keys(prefix) if self._rights.may(READ, key)]
+        return [key for key in await self._state.keys(prefix) if self._shows(key)]
 
     async def items(self, prefix: str, *, is_strong: bool = False) -> list[tuple[str, str, Any]]:
         """The same keys, each with a kind and a value."""
@@ -92,9 +98,9 @@ class OutsiderState:
             values = await self._state.strong_items(prefix, **self._limit)
             found = [(key, STRONG, value) for key, value in values.items()]
         else:
-            keys = await self.keys(prefix)
+            keys = filter(self.may_read, await self._state.keys(prefix))
             found = [(key, kind, value) for key in keys for kind, value in (await self._state.contents(key)).items()]
-        return [item for item in found if self._rights.may(READ, item[0])]
+        return [item for item in found if self._shows(item[0])]
 
     # -- watching ------------------------------------------------------------------------------------------------------
 
@@ -154,7 +160,7 @@ class OutsiderState:
             contents = await self._state.contents(key) if self.may_read(key) else None
         except Refused:  # the node has lost the right meanwhile
             return None
-        return contents if self.may_read(key) else None
+        return contents if self._shows(key) else None
 
     async def versioned_if_readable(self, key: str) -> DistributedState | None:
         """The versioned value of a key that ``watch`` has yielded. The watch goes on if this is refused."""
