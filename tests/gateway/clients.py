@@ -97,6 +97,12 @@ class Client:
         self.received += op["op"] not in UNCOUNTED
         return op
 
+    def unread(self) -> list[Op]:
+        """The ops that came together with the last one."""
+        ops, self._ops = self._ops, []
+        self.received += sum(op["op"] not in UNCOUNTED for op in ops)
+        return ops
+
     async def so_far(self) -> list[Op]:
         """What has come by now."""
         await self.send(op="ping")

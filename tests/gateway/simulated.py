@@ -90,8 +90,8 @@ class Desk:
         return sorted(agent.metadata["token"] for agent in self.network.registry.agents() if "token" in agent.metadata)
 
 
-def at_desk(test):
-    """Make a test of a coroutine function whose first argument is a ``Desk``."""
+def at_desk(test, nodes=()):
+    """Make a test of a coroutine function whose first argument is a ``Desk``. ``nodes`` names further ones."""
 
     @functools.wraps(test)
     def runs(tmp_path, **arguments):
@@ -104,8 +104,14 @@ def at_desk(test):
                 await test(Desk(network), **arguments)
                 ended.append(True)
 
+        async def stay(place):
+            async with place.network:
+                await asyncio.Event().wait()
+
         async def director():
             simulation.start("desk", main)
+            for name in nodes:
+                simulation.start(name, stay)
             async with asyncio.timeout(LONGEST_S):
                 while not ended:  # noqa: ASYNC110  # the host has a loop of its own
                     await asyncio.sleep(1.0)

@@ -1,0 +1,511 @@
+"""Every act at every door needs its right, and what is open ends or pauses when that right is lost.
+
+The tables below are compared with the real routes, ops, tools and commands. Whoever adds one adds its row here.
+"""
+
+import asyncio
+import json
+import typing
+from contextlib import aclosing
+
+import pytest
+
+from tests.gateway.clients import Client
+from tests.gateway.simulated import at_desk
+from tests.gateway.test_mcp import call_of, told
+from zmesh import Capability, NetworkError
+from zmesh.gateway import protocol
+from zmesh.gateway.assistant import TOOLS
+from zmesh.gateway.rights import LOOK_S, Permit
+from zmesh.tools.cli import shell_parser
+from zmesh.tools.commands import CommandContext
+from zmesh.tools.node import run_line
+from zmesh.tools.options import COMMANDS
+
+MOMENT_S = 0.1
+RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")
+RIGHTS += ("offer page", "administer")
+OF_DESK = ("offer shout", "read other")
+ANY_TOKEN = ""  # it shows who is in the mesh, or concerns only the caller itself
+FILTERED = "filtered"  # it leaves out the key "door" without the right to read it
+
+# For each entry of a door: the right that it needs, and ways to use it. One that ends in "..." stays open.
+HTTP = {
+    "GET /v1/nodes": (ANY_TOKEN, ""),
+    "GET /v1/agents": (ANY_TOKEN, ""),
+    "GET /v1/events": (ANY_TOKEN, "..."),
+    "GET /v1/live": (ANY_TOKEN, "..."),
+    "POST /mcp": (ANY_TOKEN, ""),
+    "POST /v1/request/{to:path}": ("ask slow", "slow...", "8..."),
+    "POST /v1/stream/{to:path}": ("ask slow", "slow...", "8..."),
+    "POST /v1/send/{to:path}": ("ask slow", "slow", "8?until=handled..."),
+    "POST /v1/publish/{group:path}": ("publish to news", "news", "news?durable=true"),
+    "GET /v1/listen/{group:path}": ("subscribe to news", "news..."),
+    "GET /v1/state": (FILTERED, "", "?strong=true"),
+    "GET /v1/watch": (FILTERED, "..."),
+    "GET /v1/watch?": ("read door", "strong=true&prefix=door..."),
+    "GET /v1/state/{key:path}": ("read door", "door", "door?strong=true"),
+    "PUT /v1/state/{key:path}": ("write door", "door", "door?strong=true"),
+    "DELETE /v1/state/{key:path}": ("write door", "door", "door?strong=true"),
+    "POST /v1/counter/{key:path}": ("write door", "door"),
+    "GET /v1/losses": ("administer", ""),
+    "GET /v1/incidents": ("administer", ""),
+    "GET /v1/audit": ("administer", ""),
+    "GET /v1/leaders": ("administer", ""),
+    "GET /v1/why/{message_id:path}": ("administer", "desk:1:desk:1"),
+    "GET /metrics": ("read metrics", ""),
+}
+WITHOUT_TOKEN = {"/", "/health", "/openapi.json", "/.well-known/{rest:path}", "/v1/socket", "/zmesh.js", "/zmesh.d.ts"}
+WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
+
+WEBSOCKET = {
+    "hello": ("offer page", '{"capabilities": ["page"]}...'),
+    "request": ("ask slow", '{"to": "slow"}...', '{"to": "8"}...'),
+    "stream": ("ask slow", '{"to": "slow"}...'),
+    "send": ("ask shout", '{"to": "shout"}', '{"to": "7", "durable": true}'),
+    "publish": ("publish to news", '{"group": "news"}'),
+    "join": ("subscribe to news", '{"group": "news"}...', '{"group": "news", "queue": "q"}...'),
+    "leave": (ANY_TOKEN, '{"group": "news"}'),
+    "presence": (ANY_TOKEN, "{}..."),
+    "keys": (FILTERED, "{}"),
+    "watch": (FILTERED, "{}..."),
+    "watch?": ("read door", '{"prefix": "door", "consistency": "strong"}...'),
+    "get": ("read door", '{"key": "door"}', '{"key": "door", "consistency": "strong"}'),
+    "put": ("write door", '{"key": "door"}', '{"key": "door", "consistency": "strong"}'),
+    "delete": ("write door", '{"key": "door"}', '{"key": "door", "consistency": "strong"}'),
+    "add": ("write door", '{"key": "door"}'),
+}
+WITHIN_SESSION = {"token", "ack", "ping", "cancel", "taken", "answer", "item", "end", "progress", "done", "error"}
+
+MCP = {
+    "who": (ANY_TOKEN, "{}"),
+    "ask": ("ask slow", '{"to": "slow", "text": ""}...', '{"to": "8", "text": ""}...'),
+    "send": ("ask shout", '{"to": "shout", "text": ""}'),
+    "read": (ANY_TOKEN, '{"wait_s": 60}...'),
+    "answer": (ANY_TOKEN, '{"message": 1, "text": ""}'),
+    "publish": ("publish to news", '{"group": "news", "text": ""}'),
+    "keys": (FILTERED, "{}"),
+    "get": ("read door", '{"key": "door"}'),
+    "put": ("write door", '{"key": "door", "text": ""}'),
+}
+
+COMMAND = {
+    "send": ("ask shout", "shout hi"),
+    "request": ("ask shout", "shout hi", "shout hi --stream"),
+    "publish": ("publish to news", "news hi"),
+    "say": ("publish to news", "#news hi"),
+    "listen": ("subscribe to news", "--group news"),
+    "join": ("subscribe to news", "news"),
+    "state list": (FILTERED, ""),
+    "state watch": (FILTERED, ""),
+    "state watch?": ("read door", "door --strong"),
+    "state get": ("read door", "door", "door --strong"),
+    "state siblings": ("read door", "door"),
+    "state put": ("write door", "door 1", "door 1 --strong"),
+    "state delete": ("write door", "door", "door --strong"),
+    "state counter": ("write door", "door --add 1"),
+}
+# Their rights are not those of a policy's sentence about one target. The tests of each subject cover them.
+OTHER_COMMANDS = {
+    "need only this machine's files": "init, completion, certificate, encrypt, token, tokens, revoke-token, revoked, "
+    "state backup, state restore, dead-letters list, dead-letters replay, dead-letters purge, policy check, "
+    "backup, restore, audit follow, audit export, authority recovery, authority restore",
+    "concern only this node": "leave, dead-letters, replay, purge, maintenance, ready, help, quit",
+    "show the mesh": "members, agents, events, ping, authority list, raft status, policy show, policy explain",
+    "need a share in the authority": "invite, admit, revoke, reinstate, authority give, authority take, "
+    "policy apply, policy observe, policy remove",
+    "are decided by the nodes that they ask": "why, doctor, drain, bench, losses, top, report, audit verify, "
+    "audit search, raft snapshot, raft transfer, raft add, raft remove, raft auto",
+    "is a door itself": "mcp",
+}
+
+
+def listed(table):
+    return {name.removesuffix("?") for name in table}
+
+
+@at_desk
+async def test_every_route_op_tool_and_command_has_its_row(desk):
+    *outside, _ = desk.application.routes
+    inside = {
+        f"{method} {route.path}" for route in desk.application.state.routes for method in route.methods - {"HEAD"}
+    }
+    assert len(desk.application.routes[-1].routes) == len(desk.application.state.routes), "only plain routes are listed"
+    assert (inside, {route.path for route in outside}) == (listed(HTTP), WITHOUT_TOKEN)
+    ops = {kind.__struct_config__.tag for kind in typing.get_args(protocol.FromClient)}
+    assert ops == listed(WEBSOCKET) | WITHIN_SESSION
+    assert set(TOOLS) == listed(MCP)
+    assert set(COMMANDS) == listed(COMMAND) | {name for names in OTHER_COMMANDS.values() for name in names.split(", ")}
+
+
+# -- each door's way to do something, and to collect all that it answers -----------------------------------------------
+
+
+async def over_http(desk, token, name, way, heard, body=b"1234"):
+    method, path = name.split(" ")
+    exchange = desk.begin(method, path.partition("{")[0] + way, token, body)
+    try:
+        while True:
+            heard.append((await exchange.heard.get()).get("body", b"").decode())
+    finally:
+        exchange.task.cancel()
+
+
+async def over_websocket(desk, token, name, way, heard):
+    name, fields = name.removesuffix("?"), json.loads(way)
+    client = await Client(desk).begin(token=token, **(fields if name == "hello" else {}))
+    heard.append(json.dumps(client.welcome))
+    if name != "hello":
+        await client.send(op=name, id=1, **fields)
+    async with client:
+        while client.welcome["op"] == "welcome" and '"bye"' not in heard[-1]:
+            heard.append(await client.socket.recv())
+
+
+async def over_mcp(desk, token, name, way, heard):
+    await over_http(desk, token, "POST /mcp", "", heard, call_of(name, **json.loads(way)))
+
+
+async def by_command(desk, _token, name, way, heard):
+    name = name.removesuffix("?")
+    context = CommandContext(desk.network, 5.0, heard.append, agent=await desk.network.register_agent())
+    if not COMMANDS[name].is_endless:
+        heard.extend((await run_line(context, f"{name} {way}")).lines)
+        return
+    arguments = COMMANDS[name].values(desk.parser.parse_args(f"{name} {way}".split()))
+    try:
+        with Permit(context.rights):
+            async with aclosing(COMMANDS[name].run(context, **arguments)) as reports:
+                async for report in reports:
+                    heard.extend(report.lines)
+    except NetworkError as error:
+        heard.append(str(error))
+
+
+DOORS = {"http": (HTTP, over_http), "websocket": (WEBSOCKET, over_websocket), "mcp": (MCP, over_mcp)}
+ALL_DOORS = DOORS | {"command": (COMMAND, by_command)}
+
+
+class Attempt:
+    """Uses an entry of a door while the block runs."""
+
+    def __init__(self, desk, door, token, name, way):
+        self._heard = []
+        self._begin = lambda: ALL_DOORS[door][1](desk, token, name, way.removesuffix("..."), self._heard)
+
+    async def __aenter__(self):
+        self._task = asyncio.ensure_future(self._begin())
+        await asyncio.sleep(MOMENT_S)
+        return self
+
+    async def __aexit__(self, *_):
+        self._task.cancel()
+        (outcome,) = await asyncio.gather(self._task, return_exceptions=True)
+        assert not isinstance(outcome, Exception), outcome
+        await asyncio.sleep(MOMENT_S)
+
+    @property
+    def text(self):
+        return "".join(self._heard)
+
+    @property
+    def is_refused(self):
+        return any(words in self.text for words in ("does not let", "does not allow", "not valid"))
+
+
+def policy(party, rights):
+    """A policy that gives these rights to the role guest, or to the machine desk."""
+    lines = {}
+    for right in rights:
+        act, _, target = right.rpartition(" ")
+        lines.setdefault(act.replace(" ", "-") or target, []).append(target)
+    grants = "".join(f"may.{act} = {'true' if act == 'administer' else json.dumps(to)}\n" for act, to in lines.items())
+    if party == "desk":
+        return f'[stores]\nnodes = ["store"]\nmay.do = "everything"\n[desks]\nnodes = ["desk"]\n{grants}'.encode()
+    return f'[desks]\nnodes = ["desk"]\nmay.do = "everything"\n[guests]\nroles = ["guest"]\n{grants}'.encode()
+
+
+def with_store(test):
+    """Beside a node that keeps the shared state when desk may not."""
+    return at_desk(test, nodes=["store"])
+
+
+def without(right):
+    return [each for each in RIGHTS if each != ("read door" if right == FILTERED else right)]
+
+
+async def prepare(desk):
+    """Agent 8 never answers. Returns the number of its handlers that run, as a function."""
+    running = []
+
+    async def slow(_):
+        running.append(True)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.pop()
+
+    await desk.network.register_agent(8, ["slow"], handler=slow)
+    await desk.network.state.put("door", b"1234")
+    await desk.network.state.strong("door").put(b"1234")
+    return running.__len__
+
+
+def rows(door, *, only_open=False):
+    table = ALL_DOORS[door][0]
+    found = [(name, right, way) for name, (right, *ways) in table.items() for way in ways]
+    return [row for row in found if row[2].endswith("...") or not only_open]
+
+
+@pytest.mark.parametrize("door", DOORS)
+@at_desk
+async def test_each_act_needs_its_right(desk, door):
+    await prepare(desk)
+    refusals = await walk(desk, door, "guest", desk.token(roles=["guest"]))
+    assert desk.network.refusals_by_door() == {(door, "policy"): refusals}
+
+
+@with_store
+async def test_each_command_needs_its_right(desk):
+    desk.parser = shell_parser()
+    await asyncio.sleep(5.0)
+    await prepare(desk)
+    await desk.network.apply_policy(policy("desk", [*OF_DESK, *RIGHTS]))
+    await asyncio.sleep(5.0)
+    refusals = await walk(desk, "command", "desk", "", *OF_DESK)
+    assert desk.network.refusals_by_door() == {("command", "node"): refusals}
+
+
+async def walk(desk, door, party, token, *always):
+    """Try each way with all rights but its own, and with that one alone. Returns the number of refusals."""
+    refusals = 0
+    for name, right, way in rows(door):
+        await desk.network.apply_policy(policy(party, [*always, *(without(right) if right else ["read other"])]))
+        async with Attempt(desk, door, token, name, way) as attempt:
+            assert attempt.is_refused == (right not in (ANY_TOKEN, FILTERED)), (name, way, attempt.text)
+            assert right != FILTERED or "door" not in attempt.text, (name, way)
+            refusals += attempt.is_refused
+        if right:
+            await desk.network.apply_policy(policy(party, [*always, "read door" if right == FILTERED else right]))
+            async with Attempt(desk, door, token, name, way) as attempt:
+                assert not attempt.is_refused, (name, way, attempt.text)
+                assert right != FILTERED or "door" in attempt.text, (name, way, attempt.text)
+    return refusals
+
+
+@pytest.mark.parametrize("door", DOORS)
+@at_desk
+async def test_what_is_open_is_told_at_once_when_a_policy_forbids_it_and_not_when_one_is_observed(desk, door):
+    running = await prepare(desk)
+    token = desk.token("anna", roles=["guest"])
+    for name, right, way in rows(door, only_open=True):
+        if right in (ANY_TOKEN, FILTERED):
+            continue
+        await desk.network.apply_policy(policy("guest", RIGHTS))
+        async with Attempt(desk, door, token, name, way) as attempt:
+            await desk.network.apply_policy(policy("guest", without(right)), observe=True)
+            await asyncio.sleep(MOMENT_S)
+            assert not attempt.is_refused, (name, way)
+            assert "token anna" in repr(await desk.network.policy_status()), (name, way)
+            handlers = running()
+            await desk.network.apply_policy(policy("guest", without(right)))
+            await asyncio.sleep(MOMENT_S)
+            assert attempt.is_refused, (name, way, attempt.text)
+            assert running() == handlers - (right == "ask slow" and "/send/" not in name), (name, way)
+
+
+@pytest.mark.parametrize("door", DOORS)
+@at_desk
+async def test_what_is_open_ends_with_its_token(desk, door):
+    await prepare(desk)
+    for name, _, way in rows(door, only_open=True):
+        async with Attempt(desk, door, desk.token("anna"), name, way) as attempt:
+            desk.revoke("anna")
+            await asyncio.sleep(LOOK_S + MOMENT_S)
+            assert attempt.is_refused, (name, way, attempt.text)
+            assert not any(desk.network.registry.agents(capability=each) for each in ("page", "anna"))
+
+
+@pytest.mark.parametrize("door", DOORS)
+@at_desk
+async def test_no_act_is_done_with_a_token_that_was_just_revoked(desk, door):
+    token = desk.token("anna")
+    client = await Client(desk).begin(token=token)
+    desk.revoke("anna")
+    await client.send(op="put", id=1, key="door", text="open")
+    assert (await client.next())["error"] == "NotLetIn"
+    for name, _, way in rows(door):
+        async with Attempt(desk, door, token, name, way) as attempt:
+            assert attempt.is_refused, (name, way)
+    assert await desk.network.state.contents("door") == {}
+
+
+@at_desk
+async def test_nothing_reaches_a_token_between_its_revocation_and_the_next_look(desk):
+    chair, token = await desk.network.register_agent(), desk.token("anna")
+    await told(desk, token, "who")
+    async with (
+        Attempt(desk, "http", token, "GET /v1/listen/", "news") as events,
+        Attempt(desk, "websocket", token, "join", '{"group": "news"}') as socket,
+        Attempt(desk, "mcp", token, "read", '{"wait_s": 60}') as assistant,
+    ):
+        upload = desk.begin("PUT", "/v1/state/door", token, None)
+        await asyncio.sleep(MOMENT_S)
+        desk.revoke("anna")
+        upload.write(b"open", is_last=True)
+        await chair.send(Capability("anna"), b"secret")
+        await chair.publish("news", b"secret")
+        await asyncio.sleep(MOMENT_S)
+        assert [("secret" in each.text, each.is_refused) for each in (events, socket, assistant)] == [(False, True)] * 3
+        assert (await upload.status(), await desk.network.state.contents("door")) == (401, {})
+
+
+# -- what comes back ---------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("party", ["guest", "desk"])
+@with_store
+async def test_groups_and_watches_pause_and_come_back(desk, party):
+    state, chair = desk.network.state, await desk.network.register_agent()
+    token = desk.token(roles=["guest"] if party == "guest" else [])
+    await asyncio.sleep(5.0)
+    allowed, slip = policy(party, [*RIGHTS, "write >", "read >"]), policy(party, ["publish to news", "write >"])
+
+    async def assistant_reads():
+        return (await desk.call("POST", "/mcp?group=news", token, call_of("read")))[1].decode()
+
+    await desk.network.apply_policy(allowed)
+    await state.put("door", b"first")
+    await assistant_reads()
+    await chair.publish("news", b"unread")
+    async with (
+        Attempt(desk, "websocket", token, "join", '{"group": "news"}') as group,
+        Attempt(desk, "websocket", token, "watch", "{}") as watch,
+        Attempt(desk, "http", token, "GET /v1/watch", "") as events,
+    ):
+        await desk.network.apply_policy(slip)
+        await chair.publish("news", b"secret")
+        for key in ("door", "gate"):
+            await state.put(key, f"{key} meanwhile".encode())
+        await asyncio.sleep(MOMENT_S)
+        read = await assistant_reads()
+        assert ("paused" in read, "paused" in group.text, "unread" in read) == (True, True, False)
+        assert not any("meanwhile" in each.text for each in (watch, events))
+        await desk.network.apply_policy(allowed)
+        await asyncio.sleep(5.0)
+        await chair.publish("news", b"again")
+        await asyncio.sleep(MOMENT_S)
+        for heard in (group.text, read + await assistant_reads()):
+            assert ("secret" in heard, "again" in heard) == (False, True)
+        assert all(f"{key} meanwhile" in each.text for each in (watch, events) for key in ("door", "gate"))
+
+
+@at_desk
+async def test_capabilities_are_offered_whenever_they_are_allowed(desk):
+    def offered():
+        return [bool(desk.network.registry.agents(capability=name)) for name in ("page", "anna")]
+
+    token = desk.token("anna", roles=["guest"])
+    await desk.network.apply_policy(policy("guest", ["offer page"]))
+    await told(desk, token, "who")
+    client = await Client(desk).begin(token=token, capabilities=["page"])
+    assert offered() == [True, False]
+    await desk.network.apply_policy(policy("guest", ["offer anna"]))
+    assert offered() == [False, True]
+    assert (await client.resume(token=token)).welcome["resumed"]
+    assert offered() == [False, True]
+    await desk.network.apply_policy(b"")
+    assert offered() == [True, True]
+
+
+@at_desk
+async def test_a_session_that_is_resumed_gets_nothing_that_was_forbidden_meanwhile(desk):
+    chair, token = await desk.network.register_agent(), desk.token(roles=["guest"])
+    client = await Client(desk).begin(token=token)
+    for group in ("news", "weather"):
+        await client.ask("join", group=group)
+    await client.send(op="watch", id=100)
+    for moment in ("sent, and lost", "waiting"):
+        await chair.publish("news", b"secret")
+        await chair.publish("weather", moment.encode())
+        await desk.network.state.put("door", b"secret")
+        await asyncio.sleep(MOMENT_S)
+        client.break_off()
+        await asyncio.sleep(MOMENT_S)
+    await desk.network.apply_policy(policy("guest", ["subscribe to weather"]))
+    came = await (await client.come_back(token=token)).so_far()
+    assert [op["text"] for op in came if op["op"] != "error"] == ["sent, and lost", "waiting"]
+
+
+@at_desk
+async def test_a_narrower_token_ends_the_ops_that_it_does_not_allow(desk):
+    await prepare(desk)
+    client = await Client(desk).begin(token=desk.token())
+    await client.send(op="request", id=100, to="slow")
+    await client.ask("token", token=desk.token(may=["ask shout"]))
+    assert [(op["id"], op["error"]) for op in [await client.next()]] == [(100, "Refused")]
+
+
+@at_desk
+async def test_a_join_that_is_cancelled_is_still_checked_again(desk):
+    client = await Client(desk).begin(token=desk.token(roles=["guest"]))
+    await client.send(op="join", id=1, group="news")
+    await client.send(op="cancel", id=1)
+    await asyncio.sleep(MOMENT_S)
+    await desk.network.apply_policy(policy("guest", ["read door"]))
+    await (await desk.network.register_agent()).publish("news", b"secret")
+    await asyncio.sleep(MOMENT_S)
+    assert "secret" not in repr(await client.so_far())
+
+
+@at_desk
+async def test_a_durable_message_that_an_assistant_may_no_longer_read_is_not_taken_for_handled(desk):
+    token = desk.token(roles=["guest"])
+    await desk.call("POST", "/mcp?group=news", token, call_of("read"))
+    await (await desk.network.register_agent()).publish("news", b"secret", durable=True)
+    await asyncio.sleep(1.0)
+    await desk.network.apply_policy(policy("guest", ["read door"]))
+    await asyncio.sleep(1.0)
+    assert (await told(desk, token, "read"))["result"] == []
+    await desk.network.apply_policy(b"")
+    assert [letter["text"] for letter in (await told(desk, token, "read", wait_s=60))["result"]] == ["secret"]
+
+
+# -- what a write tells ------------------------------------------------------------------------------------------------
+
+
+@at_desk
+async def test_the_answer_to_a_write_is_the_same_whatever_a_key_holds_that_may_not_be_read(desk):
+    state, token = desk.network.state, desk.token(may=["write >"])
+    client = await Client(desk).begin(token=token)
+
+    async def fill(key):
+        for _ in range(2):
+            await state.put(key, b"1234")
+            await state.strong(key).put(b"1234")
+        await state.counter(key).add(4711)
+
+    def http(method, target, **headers):
+        return lambda key: desk.call(method, target.format(key), token, **headers)
+
+    def socket(name, **fields):
+        async def ask(key):
+            return await client.ask(name, key=key, **fields) | {"id": 0}
+
+        return ask
+
+    writes = [
+        http("POST", "/v1/counter/{}?add=0"),
+        socket("add"),
+        lambda key: told(desk, token, "put", key=key, text=""),
+    ]
+    for method in ("PUT", "DELETE"):
+        writes += [http(method, "/v1/state/{}"), http(method, "/v1/state/{}?strong=true")]
+    writes += [http("PUT", "/v1/state/{}?strong=true", **{"If-None-Match": "*"})]
+    for consistency in ("eventual", "quorum", "strong"):
+        writes += [socket(name, consistency=consistency) for name in ("put", "delete")]
+        writes += [socket("put", consistency=consistency, seen={})]
+    for number, write in enumerate(writes):
+        await fill(f"full{number}")
+        answers = [repr(await write(f"{key}{number}")).replace(key, "") for key in ("full", "empty")]
+        assert answers[0] == answers[1]
