@@ -70,6 +70,7 @@ class IncidentKind(enum.StrEnum):
     UNUSABLE_CERTIFICATE = "unusable_certificate"  # the gateway cannot use its changed certificate file
     REVOKED = "revoked"  # a node was taken out of the mesh
     REINSTATED = "reinstated"  # a revoked node may join again
+    INVENTORY_NOT_STORED = "inventory_not_stored"  # contacts with other machines could not be written to the disk
     RULINGS_NOT_STORED = "rulings_not_stored"  # revocations could not be written to the disk
     POLICY_NOT_UNDERSTOOD = "policy_not_understood"  # the mesh's policy needs a newer zmesh; the previous one stays
 

@@ -10,6 +10,7 @@ from msgspec import Struct
 from zmesh.core.membership.messages import MemberEvent
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import Incident
+from zmesh.security.amendments import RoleChanges
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.statistics import Counters
 
@@ -230,7 +231,13 @@ class PolicyNotice(Struct, frozen=True):
     order: PolicyOrder
 
 
-ControlNotice = PeerNotice | Incident | RenumberNotice | ExpelledNotice | PolicyNotice
+class RolesNotice(Struct, frozen=True):
+    """The authority has changed the roles of a machine."""
+
+    changes: RoleChanges  # all that count now
+
+
+ControlNotice = PeerNotice | RolesNotice | Incident | RenumberNotice | ExpelledNotice | PolicyNotice
 
 
 # Broadcasts that other nodes relay are signed by their origin.

@@ -46,6 +46,8 @@ from zmesh.security import Act, PolicyAnswer, PolicyOrder, PolicySentence, Polic
 from zmesh.security.administration import Outcome
 from zmesh.security.audit import AuditEvent, AuditFindings, AuditQuery
 from zmesh.security.audit_check import AuditVerdict
+from zmesh.security.inventory import InventoryListing
+from zmesh.security.reach import Reach
 from zmesh.security.sealing import Unsealed, purpose_of_data
 from zmesh.state.state import State
 from zmesh.statistics import NodeActivity, Statistics
@@ -529,26 +531,65 @@ class AgentNetwork:
         """
         return self._joined.invite(valid_s, free_name, roles, machines)
 
-    async def revoke(self, node: str) -> Outcome:
+    async def withdraw_invitation(self, invitation: str, *, timeout_s: float = 5.0) -> Outcome:
+        """End an invitation, by its id in ``inventory`` or by its join string. Machines that have joined stay.
+
+        Only the machine that has made it must be reached. Returns and raises as ``revoke`` does.
+        """
+        return await self._own.administer(lambda desk, _, now_ms: desk.withdraw(invitation, now_ms), timeout_s)
+
+    async def inventory(self, timeout_s: float = 5.0) -> InventoryListing:
+        """List every machine that was ever admitted, and the invitations, without their secrets.
+
+        Asks the other holders of the authority, and ``reach`` names those that did not answer. If a policy is in force,
+        they only answer holders and those who may ``administer``. Raises ``KeystoreError``, ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        return await (await self._own_with_news()).inventory.listing(timeout_s)
+
+    async def set_roles(self, node: str, roles: Sequence[str], *, timeout_s: float = 5.0) -> Outcome:
+        """Replace the roles of a machine. It need not run or agree, and what it has open is decided again.
+
+        Returns and raises as ``revoke`` does.
+        """
+        return await self._own.administer(
+            lambda desk, members, now_ms: desk.set_roles(node, roles, members, now_ms), timeout_s
+        )
+
+    async def revoke(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Remove a machine from the mesh, by its name or the fingerprint of its key. ``reinstate`` undoes it.
 
-        Returns once the revocation is stored here. The other nodes close their connections to the machine within
-        seconds, and nodes that are offline learn of it when they return. Raises ``KeystoreError`` if this machine has
-        no share in the authority, ``UsageError``, ``NotJoined``.
+        Invitations that it has used, and that are still good for others, are withdrawn. Returns once all running nodes
+        have the revocation in force and on their disks, or after ``timeout_s``. ``reach`` of the result names the
+        machines that do not: they learn of it when they return. Raises ``KeystoreError`` if this machine has no share
+        in the authority or cannot store the decision, ``UsageError``, ``NotJoined``.
         """
-        return await self._own.administer(lambda desk, members, now_ms: desk.revoke(node, members, now_ms))
+        return await self._own.administer(lambda desk, members, now_ms: desk.revoke(node, members, now_ms), timeout_s)
 
-    async def reinstate(self, node: str) -> Outcome:
-        """Readmit a machine that was revoked by mistake, with its existing keys. Raises as ``revoke`` does."""
-        return await self._own.administer(lambda desk, _, now_ms: desk.reinstate(node, now_ms))
+    async def reinstate(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Readmit a machine that was revoked by mistake, with its keys. Returns and raises as ``revoke`` does."""
+        return await self._own.administer(lambda desk, _, now_ms: desk.reinstate(node, now_ms), timeout_s)
 
-    async def give_authority(self, node: str) -> Outcome:
-        """Allow another member to invite, certify and revoke machines. Raises the same errors as ``revoke``."""
-        return await self._own.administer(lambda desk, members, now_ms: desk.give_authority(node, members, now_ms))
+    async def give_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Allow another member to invite, certify and revoke machines. Returns and raises as ``revoke`` does."""
+        return await self._own.administer(
+            lambda desk, members, now_ms: desk.give_authority(node, members, now_ms), timeout_s
+        )
 
-    async def take_authority(self, node: str) -> Outcome:
-        """Withdraw a node's share in the authority. The node stays a member. Raises the same errors as ``revoke``."""
-        return await self._own.administer(lambda desk, members, now_ms: desk.take_authority(node, members, now_ms))
+    async def take_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Withdraw a node's share in the authority. It stays a member. Returns and raises as ``revoke`` does."""
+        return await self._own.administer(
+            lambda desk, members, now_ms: desk.take_authority(node, members, now_ms), timeout_s
+        )
+
+    async def reach(self, timeout_s: float = 5.0) -> Reach:
+        """Find out which machines have all revocations, roles, shares and the policy that this one has.
+
+        Waits until all running nodes have them in force and on their disks, for ``timeout_s`` at most. Raises
+        ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        return await (await self._own_with_news()).reach.wait(timeout_s)
 
     async def apply_policy(self, text: bytes, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
         """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from typing import Any, Final, Unpack
 
 import msgspec
+from msgspec.structs import replace
 
 from zmesh.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_address, parse_peer_address
 from zmesh.coordinator.coordination import Coordination
@@ -21,7 +22,7 @@ from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordCha
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
-from zmesh.interfaces import endpoint_of
+from zmesh.interfaces import ControlNotice, PeerNotice, RolesNotice, endpoint_of
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
@@ -31,7 +32,9 @@ from zmesh.model import NodeStatus
 from zmesh.monitoring.activity import MeshActivity
 from zmesh.monitoring.audit_search import AuditSearch
 from zmesh.monitoring.auditor import Auditor
+from zmesh.monitoring.inventory import MeshInventory
 from zmesh.monitoring.progress import ProgressWatch
+from zmesh.monitoring.reach import ReachCheck
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
 from zmesh.process.loop import LoopThread
 from zmesh.process.tasks import Tasks
@@ -39,7 +42,8 @@ from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security import Identity, PolicyStatus, Verifier
 from zmesh.security.access import AccessControl, certified_roles
-from zmesh.security.administration import Administration, Outcome, holders
+from zmesh.security.administration import Administration, Outcome, UnknownNode, holders
+from zmesh.security.inventory import named_roles, role_warnings
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Sealer
@@ -64,6 +68,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     has_authority: bool  # whether this machine has the mesh's founding key
     is_client: bool  # whether it joined with ``NetworkConfig(client=True)``
     has_policy: bool = False  # without a policy in force, every node may do everything
+    certificate_end_ms: int = 0  # when the certificate of this machine expires, unless it is renewed; 0 if simulated
 
 
 class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,9 +120,11 @@ class Node:
         self.registry = Registry(
             self.control.last_heard_ms, self._wall_ms, self._note_shared_id, self._planes.carrier.connection_to
         )
-        self.access = self._make_access()
         identity = self._identity
         verifier = Verifier(identity.mesh_id, identity.authority_public)
+        self._role_changes = self._rulings.role_changes()
+        self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
+        self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
         self.sealer = Sealer(
             lambda: self._identity, verifier, self.registry.certificate_of, self._wall_ms, self._revocation_of
         )
@@ -148,6 +155,10 @@ class Node:
         self.coordination = self._make_coordination()
         self.maintenance = self._make_maintenance()
         self.activity = MeshActivity(self.plane, self.registry, self._link_to, self.statistics, self.problems)
+        self.inventory = MeshInventory(self.plane, self.registry, credentials, self._link_to)
+        self.reach = ReachCheck(
+            self.plane, self.registry, credentials, self.control, self._link_to, self.problems, self._revocation_of
+        )
         self._progress = ProgressWatch(self.plane, self.registry, self.messenger.groups.subscriptions, self._ways)
         self._coordinator = Coordinator(
             self._loop,
@@ -158,7 +169,7 @@ class Node:
             self._take_incident,
             self.renumber,
             lambda order: self.policy.take(order),
-            self.auditor.control_notice,
+            self._control_notice,
             self._partitions,
         )
         self.policy = MeshPolicy(self.plane, self.registry, self.messenger, self._link_to, lambda: self._rulings)
@@ -207,10 +218,21 @@ class Node:
         verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
         return verifier.revocation_of(certificate) if certificate else ""
 
-    def _make_access(self) -> AccessControl:
-        identity = self._identity
-        verifier = Verifier(identity.mesh_id, identity.authority_public)
-        return AccessControl(identity.node_id, self.registry, certified_roles(verifier, self._wall_ms))
+    def _control_notice(self, notice: ControlNotice) -> None:
+        """Handle a notice before the registry gets it."""
+        self.auditor.control_notice(notice)
+        self.inventory.control_notice(notice)
+        if isinstance(notice, RolesNotice):
+            self._role_changes = notice.changes
+            self.access.rights_changed()
+        elif isinstance(notice, PeerNotice):
+            self._check_roles(notice.event.record.node_id, notice.event.record.certificate)
+
+    def _check_roles(self, node_id: str, certificate: bytes) -> None:
+        """Decide again about what is open if a node is about to be listed with a certificate that has other roles."""
+        before = self.registry.certificate_of(node_id)
+        if before and before != certificate and self._roles_of(node_id, before) != self._roles_of(node_id, certificate):
+            self._loop.call_soon(self.access.rights_changed)
 
     def _make_durable(self) -> DurableMessages:
         config = self.config
@@ -295,7 +317,7 @@ class Node:
         """See ``AgentNetwork.invite``."""
         check_seconds(valid_s=valid_s or 0.0)
         addresses = self.info().addresses[:MAX_INVITATION_ADDRESSES]
-        return self.credentials.authority().create_invitation(
+        join = self.credentials.authority().create_invitation(
             self.plane.runtime.wall_ms(),
             int(valid_s * 1000),
             addresses,
@@ -303,17 +325,36 @@ class Node:
             roles=roles,
             machines=machines,
         )
+        if roles:
+            self._tasks.spawn(self._warn_of_roles(tuple(roles)))
+        return join
 
-    async def administer(self, decide: Callable[[Administration, Mapping[str, bytes], int], Outcome]) -> Outcome:
-        """Have this machine's share in the authority decide something, and tell the mesh."""
+    async def _warn_of_roles(self, roles: Sequence[str]) -> None:
+        with suppress(KeystoreError):
+            for warning in await in_thread(lambda: role_warnings(roles, named_roles(self.credentials.open_rulings()))):
+                logger.warning("%s", warning)
+
+    async def administer(
+        self, decide: Callable[[Administration, Mapping[str, bytes], int], Outcome], timeout_s: float
+    ) -> Outcome:
+        """Have this machine's share in the authority decide something, tell the mesh, and find out who has it."""
+        check_seconds(timeout_s=timeout_s)
         certificates = {record.node_id: record.certificate for record in self.registry.records_up()}
 
         def act() -> Outcome:
             return decide(self.credentials.administration(), certificates, self.plane.runtime.wall_ms())
 
-        outcome = await in_thread(act)
+        try:
+            outcome = await in_thread(act)
+        except UnknownNode:  # another holder of the authority may know it
+            await self.startup_peers.wait_for_news()
+            await self.inventory.listing(timeout_s)
+            certificates = {record.node_id: record.certificate for record in self.registry.records_up()}
+            outcome = await in_thread(act)
         self.control.refresh_rulings()
-        return outcome
+        await self.startup_peers.wait_for_news()
+        reach = await self.reach.wait(timeout_s, concerns=outcome.concerns, ignored=outcome.ignored())
+        return replace(outcome, reach=reach)
 
     async def apply_policy(self, text: bytes, *, is_observed: bool, timeout_s: float) -> PolicyStatus:
         """See ``AgentNetwork.apply_policy``."""
@@ -336,7 +377,7 @@ class Node:
         plane, unfinished = self.plane, self.maintenance.unfinished()
         is_voter, leader = self.shared.strong_membership()
         status = self.coordination.status()
-        return msgspec.structs.replace(
+        return replace(
             plane.runtime.statistics.frozen(),
             handlers_running=unfinished.handlers,
             messages_queued=unfinished.queued,
@@ -402,6 +443,7 @@ class Node:
             tenure=tenure_of(self.config, is_worker=self.record.tenure == Tenure.WORKER),
             voter_count=self.config.voter_count or 0,
         )
+        self.record = replace(self.record, tells_rulings=True)
         self.registry._add_self(self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint)
         self._planes.start_control(self.record)
         self.plane.start()
@@ -434,6 +476,8 @@ class Node:
         self._tasks.keep("renewal of the certificate", renew)
         if not self.config.client:
             self._tasks.keep("check of the disk", self._watch_disk)
+        if not self.config.client and identity.certificate:  # a simulated node has none
+            self._tasks.keep("inventory", self.inventory.keep)
 
     async def _watch_disk(self) -> None:
         home = str(self.config.home)
@@ -567,6 +611,8 @@ class Node:
         self.messenger.groups.trees.leave()
         await self.shared.leave()
         self.policy.leave()
+        if not self.config.client:
+            await self.inventory.leave()
         left = await flushed(self.plane, self.registry, drain_s)
         if left:
             # Some records belong to no agent. Lost messages of agents are reported separately, each with its cause.
@@ -615,6 +661,7 @@ class Node:
             has_authority=self.credentials.has_authority(),
             is_client=self.config.client,
             has_policy=self.policy.is_in_force,
+            certificate_end_ms=identity.vouched_until_ms if identity.certificate else 0,
         )
 
     def _ways(self) -> dict[str, str]:
@@ -654,6 +701,7 @@ class Node:
             self.coordination.renumbered()
 
     def _certificate_renewed(self) -> None:
+        self._check_roles(self._identity.node_id, self._identity.certificate)
         self._change_record(certificate=self._identity.certificate, authority=self.credentials.authority_part())
 
     def authority_members(self) -> list[AuthorityMember]:

@@ -19,6 +19,7 @@ from zmesh.interfaces import Carrier, ControlNotice, Loads, Seal
 from zmesh.security import Authority, Identity, RunningNode, StateFiles
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
+from zmesh.security.inventory import Inventory
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.state.strong.absence import VoterMemory
@@ -112,6 +113,9 @@ class NodeCredentials(Protocol):
         Blocks.
         """
 
+    def inventory(self) -> Inventory | None:
+        """What this machine knows of all machines; None if it stores nothing. Raises ``KeystoreError``. Blocks."""
+
     def is_alone(self) -> bool:
         """Whether the mesh was founded on this machine, and no other machine has joined it. Blocks."""
 
@@ -164,6 +168,9 @@ class Control(Protocol):
 
     def refresh_rulings(self) -> None:
         """Announce rulings of the authority that were stored on this machine."""
+
+    def rulings_digest(self, node_id: str) -> int:
+        """The digest of the rulings that are in force on this node, or in a neighbour's last heartbeat; else 0."""
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""

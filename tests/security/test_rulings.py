@@ -160,7 +160,8 @@ def test_a_key_is_revoked_by_its_fingerprint_whether_its_name_is_known_or_not(ma
     laptop, vault = identity_of(machines.laptop), identity_of(machines.vault)
     desk = machines.desk.administration()
     assert desk.revoke(laptop.fingerprint.lower(), machines.certificates(), NOW).rulings[0].name == "laptop"
-    (machines.home / "desk" / "lab" / "authority" / "ledger.msgpack").unlink()  # nobody knows whose key it is
+    for name in ("authority/ledger.msgpack", "inventory.msgpack"):  # nobody knows whose key it is
+        (machines.home / "desk" / "lab" / name).unlink()
     outcome = desk.revoke(vault.fingerprint, {}, NOW)
     assert outcome.rulings[0].name == ""
     machines.tell(machines.desk)

@@ -166,6 +166,8 @@ def test_a_damaged_join_string_is_not_quoted(held: Held) -> None:
 
 def test_errors_of_the_key_directory_quote_no_key(held: Held, tmp_path: Path) -> None:
     for file in sorted((tmp_path / "founder").rglob("*.msgpack")):
+        if file.name == "inventory.msgpack":  # it has no key, and a node starts without it
+            continue
         content = file.read_bytes()
         for position in range(0, len(content), 5):
             file.write_bytes(content[:position] + bytes([content[position] ^ 0xFF]) + content[position + 1 :])

@@ -66,7 +66,8 @@ from zmesh.security import (
     open_answer,
 )
 from zmesh.security.certificates import prove, seal_answer
-from zmesh.security.keys import key_names
+from zmesh.security.inventory import is_withdrawn
+from zmesh.security.keys import holder_of, key_names
 from zmesh.security.keystore import StoredNode
 from zmesh.security.rulings import Rulings
 from zmesh.transport.zeromq import (
@@ -233,7 +234,9 @@ class IntroductionServer:
         try:
             if self._is_revoked(key_names(enrol.curve_public, enrol.signing_public)):
                 return self._reject("revoked", REVOKED_KEYS, source)
-            answer = authority.enrol(request, self._now_ms(), self._is_taken)
+            answer = authority.enrol(
+                request, self._now_ms(), self._is_taken, lambda label: self._is_withdrawn(label, authority)
+            )
         except InvitationError as error:
             return self._reject("invitation", str(error), source)
         except KeystoreError as error:
@@ -248,6 +251,9 @@ class IntroductionServer:
     def _is_revoked(self, keys: KeyNames) -> bool:
         ruling = self._rulings.ruling_on(keys)
         return ruling is not None and ruling.standing is Standing.REVOKED
+
+    def _is_withdrawn(self, label: str, authority: Authority) -> bool:
+        return is_withdrawn(label, authority.inventory(), self._rulings)
 
     def _is_taken(self, name: str, holder: bytes) -> bool:
         """Whether another machine has this name.
@@ -274,7 +280,10 @@ class IntroductionServer:
             if time.monotonic() - self._renewed_at.get(verified.name, -RENEW_INTERVAL_S) < RENEW_INTERVAL_S:
                 return self._reject("too_often", f"the certificate of {verified.name} has just been renewed", source)
             certificate = authority.renew(
-                verified, self._now_ms(), is_revoked=lambda holder: self._is_revoked(KeyNames(holder, holder))
+                verified,
+                self._now_ms(),
+                is_revoked=lambda holder: self._is_revoked(KeyNames(holder, holder)),
+                roles=self._rulings.role_changes().given.get(holder_of(verified.curve_public, verified.signing_public)),
             )
             sealed = seal_answer(certificate, self._identity.gate_secret, verified.curve_public).sealed
         except CertificateRefused as refusal:

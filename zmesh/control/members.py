@@ -51,6 +51,7 @@ from zmesh.interfaces import (
     ExpelledNotice,
     PolicyNotice,
     RenumberNotice,
+    RolesNotice,
     SharedPlaneState,
 )
 from zmesh.model import now_ms
@@ -80,6 +81,8 @@ class MemberRulings:
         self._incidents = incidents
         self.revocation_of = verifier.revocation_of
         self.data = rulings.data
+        self.role_changes = rulings.role_changes
+        self._is_stored = True
 
     @property
     def digest(self) -> int:
@@ -89,8 +92,19 @@ class MemberRulings:
         """Merge and store rulings from other nodes. They take effect even if the disk fails."""
         news = self._rulings.merge(rulings, self._refused)
         if news:
-            self._guard(self._rulings.store)
+            self._store()
         return news
+
+    def _store(self) -> None:
+        try:
+            self._rulings.store()
+        except KeystoreError as error:
+            self._is_stored = False
+            reason = f"revocations, roles and the policy hold here only until a restart: {error}"
+            self._incidents.begin(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
+        else:
+            self._is_stored = True
+            self._incidents.end(IncidentKind.RULINGS_NOT_STORED, source=self._own)
 
     def revoked(self) -> set[str]:
         """The known names of revoked machines."""
@@ -101,8 +115,15 @@ class MemberRulings:
         return self._rulings.policy.order if self._rulings.policy is not None else None
 
     def refresh(self) -> tuple[bytes, ...]:
-        """The rulings that other processes of this machine have stored since the last call."""
-        return self._guard(self._rulings.refresh) or ()
+        """The rulings that other processes of this machine have stored since the last call.
+
+        Also stores those that the disk has refused before.
+        """
+        if self._is_stored:
+            return self._guard(self._rulings.refresh) or ()
+        before = set(self.data())
+        self._store()  # which reads the file first
+        return tuple(data for data in self.data() if data not in before)
 
     def note_members(self, members: Iterable[Alive]) -> None:
         """Record that these nodes are members now."""
@@ -181,6 +202,8 @@ class Members:
         self._noted_view = 0  # the digest of the view whose members were recorded last
         self._revoked = self.rulings.revoked()
         self._told_policy = self.rulings.policy_in_force()  # the process has read this one itself
+        self._told_roles = self.rulings.role_changes()  # and these
+        self.applied_digest = self.rulings.digest  # of the rulings that the process was told of; read by other threads
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
@@ -436,6 +459,11 @@ class Members:
             self._told_policy = order
             self._notify(PolicyNotice(order))
 
+    def _tell_roles(self) -> None:
+        if (changes := self.rulings.role_changes()) != self._told_roles:
+            self._told_roles = changes
+            self._notify(RolesNotice(changes))
+
     def _expelled(self, node: AdmittedNode, reason: str) -> None:
         """Cut off a revoked node. The ruling, which may still be on its way there, tells it why."""
         node_id = node.node_id
@@ -494,7 +522,9 @@ class Members:
             case RulingsChanged():
                 self._tell_reinstated()
                 self._expel_revoked()
+                self._tell_roles()
                 self._tell_policy()
+                self.applied_digest = self.rulings.digest
 
     def _probe_port(self, node_id: str) -> None:
         route = self._links.route_of(node_id)

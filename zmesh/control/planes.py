@@ -58,6 +58,7 @@ from zmesh.security import (
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.certificates import decode_chain
+from zmesh.security.inventory import Inventory
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.state.strong.absence import VoterMemory
@@ -494,6 +495,9 @@ class KeystoreCredentials(Struct, frozen=True):
 
     def administration(self) -> Administration:
         return self.keystore.administration()
+
+    def inventory(self) -> Inventory | None:
+        return self.keystore.inventory()
 
     def has_authority(self) -> bool:
         return self.keystore.has_authority()

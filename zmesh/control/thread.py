@@ -134,6 +134,13 @@ class ControlPlane:
         """Announce rulings that another part of this process has stored, without waiting for the next review."""
         self.call(lambda loop: loop.members.refresh_rulings())
 
+    def rulings_digest(self, node_id: str) -> int:
+        """See ``zmesh.planes.Control``."""
+        if self.loop is None:
+            return 0
+        members = self.loop.members
+        return members.applied_digest if node_id == self._identity.node_id else members.machine.rulings_of(node_id)
+
     def find(self, node_id: str) -> None:
         """Find a route to a member. A notice reports the address at which it answered."""
         self.call(lambda loop: loop.members.find(node_id))

@@ -42,6 +42,7 @@ from zmesh.interfaces import (
     PeerNotice,
     PolicyNotice,
     RenumberNotice,
+    RolesNotice,
     endpoint_of,
 )
 from zmesh.messaging.agent import Messenger
@@ -85,7 +86,7 @@ class Coordinator:
         note: Callable[[ControlNotice], None],
         partitions: Partitions,
     ) -> None:
-        """``note`` gets every notice first, for the audit log."""
+        """``note`` gets every notice first, for the audit log, the inventory and the roles."""
         self._loop = loop
         self._links = plane.links
         self._requests = plane.requests
@@ -130,7 +131,7 @@ class Coordinator:
             self._expel(notice.node_id, notice.reason)
         elif isinstance(notice, PolicyNotice):
             self._take_policy(notice.order)
-        else:
+        elif not isinstance(notice, RolesNotice):  # which ``note`` has handled
             self._incident(notice)
 
     def _take_peer(self, notice: PeerNotice) -> None:

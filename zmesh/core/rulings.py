@@ -139,7 +139,11 @@ class RulingBook:
             for signed in self._about.get(name, {}).values()
             if signed.signer is None or (not founding_only and self.is_authority(signed.signer))
         ]
-        return max(counted, key=Ruling.rank, default=None)
+        return max(counted, key=lambda ruling: (ruling.rank(), ruling.certificate), default=None)
+
+    def in_force_for(self, name: bytes, holder: bytes) -> Ruling | None:
+        """As ``in_force``, for rulings that concern a node under another name: its share protects it from those too."""
+        return self.in_force(name, founding_only=self._has_founding(holder, Standing.AUTHORITY))
 
     def is_authority(self, names: KeyNames) -> bool:
         """Whether a node still holds the authority that its certificate gives it, as far as this node knows."""

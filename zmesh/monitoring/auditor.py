@@ -30,6 +30,7 @@ from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import REFUSES
 from zmesh.security.administration import key_label
+from zmesh.security.amendments import AmendmentKind, amendment_in, is_amendment
 from zmesh.security.audit import AuditEntry, AuditEvent, AuditLog, LogEnd
 from zmesh.security.audit_check import AuditVerdict, check_log
 from zmesh.security.policy.observed import texts_of
@@ -272,6 +273,9 @@ class Auditor:
                 self._note_ruling(ruling, before)
 
     def _note_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
+        if is_amendment(ruling):
+            self._note_amendment(ruling)
+            return
         if ruling.standing is Standing.REVOKED:
             event = AuditEvent.MEMBER_REVOKED
         elif ruling.standing is Standing.AUTHORITY:
@@ -281,6 +285,15 @@ class Auditor:
         else:
             event = AuditEvent.MEMBER_REINSTATED
         self.note(event, ruling.by, ruling.name or key_label(ruling), outcome="allowed", rule=f"ruling {ruling.number}")
+
+    def _note_amendment(self, ruling: Ruling) -> None:
+        amendment, rule = amendment_in(ruling), f"ruling {ruling.number}"
+        if amendment is not None and amendment.kind is AmendmentKind.ROLES:
+            name, roles = ruling.name.partition("/")[0], " and ".join(amendment.roles) or "no role"
+            self.note(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
+        elif amendment is not None:
+            label = ruling.name.replace("/", " ")
+            self.note(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
 
     # -- when the log cannot be written --------------------------------------------------------------------------------
 

@@ -19,7 +19,9 @@ from msgspec import Struct
 from zmesh.core.membership.messages import AgentRecord
 from zmesh.core.trust import CertificateRefused
 from zmesh.errors import Refused
+from zmesh.security.amendments import RoleChanges
 from zmesh.security.certificates import Verifier, decode_chain
+from zmesh.security.keys import holder_of, z85_encode
 from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy, pattern_below
 from zmesh.security.policy.sentences import line_for, other_lines_for
 from zmesh.security.sealing import is_sealed
@@ -573,8 +575,13 @@ class EmptyDirectory:
         return {}
 
 
-def certified_roles(verifier: Verifier, now_ms: Callable[[], int]) -> Callable[[str, bytes], tuple[str, ...]]:
-    """A function that returns the roles of a node: those of its machine, which also apply to ``machine/...``."""
+def certified_roles(
+    verifier: Verifier, now_ms: Callable[[], int], changes: Callable[[], RoleChanges] = RoleChanges
+) -> Callable[[str, bytes], tuple[str, ...]]:
+    """A function that returns the roles of a node: those of its machine, which also apply to ``machine/...``.
+
+    ``changes`` returns the roles that the authority has changed since. They count, whatever certificate a node shows.
+    """
 
     def roles_of(node_id: str, certificate: bytes) -> tuple[str, ...]:
         try:
@@ -582,7 +589,7 @@ def certified_roles(verifier: Verifier, now_ms: Callable[[], int]) -> Callable[[
                 return ()
         except CertificateRefused:
             return ()
-        machines = (link.certificate for link in decode_chain(certificate) if "/" not in link.certificate.name)
-        return next((machine.roles for machine in machines), ())
+        machine = decode_chain(certificate)[1 if "/" in node_id else 0].certificate
+        return changes().roles_of(holder_of(z85_encode(machine.curve_key), machine.signing_key), machine.roles)
 
     return roles_of

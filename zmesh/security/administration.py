@@ -1,4 +1,4 @@
-"""Administration of a mesh: revocations, shares in the authority, and policies.
+"""Administration of a mesh: revocations, roles, invitations, shares in the authority, and policies.
 
 Each decision is signed on this machine, and stored beside its keys. The nodes that run here send it to all others.
 """
@@ -6,28 +6,37 @@ Each decision is signed on this machine, and stored beside its keys. The nodes t
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
+import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from zmesh.config import nearest
-from zmesh.core.rulings import CertifiedKeys, KeyNames, Ruling, Standing
+from zmesh.core.rulings import FINGERPRINT_BYTES, CertifiedKeys, KeyNames, Ruling, Standing
 from zmesh.core.trust import CertificateRefused
-from zmesh.errors import ProtocolViolation, UsageError
+from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
+from zmesh.security.amendments import Amendment, AmendmentKind, amendment_in
 from zmesh.security.certificates import (
     NODE_LIFE_MS,
+    PREFIX,
     SHARE_LIFE_MS,
     Authority,
     VerifiedCertificate,
+    check_roles,
+    parse_join_string,
     prove,
     show_time,
 )
+from zmesh.security.inventory import Inventory, InvitationStatus, named_roles, names_of, role_warnings, users_by_label
+from zmesh.security.inventory_file import InventoryRecords, label_of
 from zmesh.security.keys import parse_fingerprint, show_fingerprint
 from zmesh.security.policy.file import MAX_PROBLEMS, PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.observed import join_texts, split_text, texts_of
 from zmesh.security.policy.order import PolicyOrder, sign_policy
 from zmesh.security.policy.rules import Policy
+from zmesh.security.reach import Reach
 from zmesh.security.rulings import Rulings, encode_ruling, signed_part
 
 MAX_NAMED: Final = 10  # in one error's text
@@ -46,6 +55,24 @@ class Outcome(Struct, frozen=True):
 
     rulings: tuple[Ruling, ...]  # the new rulings; the one about the given node comes first
     must_join_again: tuple[str, ...] = ()  # members that only had a certificate by a share that is taken back
+    withdrawn: tuple[InvitationStatus, ...] = ()  # the invitations that this has ended
+    warnings: tuple[str, ...] = ()  # what else the administrator should know
+    reach: Reach = Reach()  # where it has taken effect; only a running node finds that out
+
+    def concerns(self, machine: str) -> bool:
+        """Whether the decision is incomplete until that machine has it."""
+        first, amendment = self.rulings[0], amendment_in(self.rulings[0])
+        if amendment is not None:
+            return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
+        return first.standing is not Standing.MEMBER or machine != first.name  # it may not even be told
+
+    def ignored(self) -> str:
+        """What nodes of earlier versions do in place of following the decision; "" if they follow it."""
+        amendment = amendment_in(self.rulings[0])
+        if amendment is None:
+            return ""
+        is_roles = amendment.kind is AmendmentKind.ROLES
+        return "goes by the roles in the certificate that it is shown" if is_roles else "still accepts the invitation"
 
 
 class _Member(Struct, frozen=True):
@@ -63,21 +90,25 @@ class _Member(Struct, frozen=True):
 class Administration:
     """Makes rulings in the name of an authority. Blocks on the disk. Raises ``UsageError`` and ``KeystoreError``."""
 
-    def __init__(self, authority: Authority, rulings: Rulings, own: Sequence[str]) -> None:
+    def __init__(
+        self, authority: Authority, rulings: Rulings, own: Sequence[str], inventory: Inventory | None = None
+    ) -> None:
         """``own`` has the names of this machine's nodes. The first one is the machine's own."""
         self._authority = authority
         self._rulings = rulings
         self._own = own
+        self._inventory = inventory
 
     # -- revoking nodes ------------------------------------------------------------------------------------------------
 
     def revoke(self, who: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Revoke a machine, by its name or by the fingerprint of its key.
 
-        ``certificates`` are those of the present members, by name.
+        ``certificates`` are those of the present members, by name. The invitations that the machine knows are
+        withdrawn, because whoever has it could join with them again under new keys.
         """
         members = self._read(certificates)
-        name, keys = self._find(who, members)
+        name, keys = self._find(who, members, now_ms)
         if name.partition("/")[0] in [own.partition("/")[0] for own in self._own]:
             raise UsageError(
                 f"{name} is this machine: revoke it on another one that holds the authority (`zmesh authority list`)"
@@ -92,7 +123,12 @@ class Administration:
             raise UsageError(f"{name} holds the authority itself, and {FOUNDING_ONLY}")
         confirmed = self._confirm(names)
         ruling = self._rule(keys, Standing.REVOKED, name, now_ms)
-        return Outcome((ruling, *confirmed), self._orphans(names, members))
+        outcome = Outcome((ruling, *confirmed), self._orphans(names, members))
+        try:
+            return self._withdraw_known_to(keys, outcome, now_ms)
+        except KeystoreError as error:
+            warning = f"its invitations were not looked at, so check 'zmesh invite --list': {error}"
+            return replace(outcome, warnings=(warning,))
 
     def reinstate(self, who: str, now_ms: int) -> Outcome:
         """Take back a revocation, by the name or fingerprint that ``revoked`` lists."""
@@ -114,6 +150,84 @@ class Administration:
         """The revocations in force."""
         return revocations(self._rulings)
 
+    # -- invitations ---------------------------------------------------------------------------------------------------
+
+    def withdraw(self, which: str, now_ms: int) -> Outcome:
+        """Withdraw an invitation of any holder of the authority, by its id or its join string."""
+        label = label_of(parse_join_string(which).invitation_id) if PREFIX in which else which.strip().lower()
+        listed = self._invitations(self._records(now_ms), now_ms)
+        found = next((each for each in listed if each.id == label), None)
+        if found is None:
+            there = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
+            shown = label[: 2 * len(label_of(bytes(16)))]  # it may be a part of a secret
+            raise UnknownNode(f"no invitation {shown!r} is known here (open ones: {there})")
+        return self._withdraw([found], Outcome(()), now_ms)
+
+    def _withdraw(self, invitations: Sequence[InvitationStatus], outcome: Outcome, now_ms: int) -> Outcome:
+        rulings = [self._amend(Amendment.withdrawing(each.id), f"invitation/{each.id}", now_ms) for each in invitations]
+        for each in invitations:
+            self._authority.end_invitation(each.id, now_ms)
+        withdrawn = tuple(replace(each, is_withdrawn=True, is_open=False) for each in invitations)
+        return replace(outcome, rulings=(*outcome.rulings, *rulings), withdrawn=withdrawn)
+
+    def _withdraw_known_to(self, keys: bytes, outcome: Outcome, now_ms: int) -> Outcome:
+        """Withdraw the invitations that a machine has used, or may have used, unless they admit nobody anyway."""
+        records = self._records(now_ms)
+        entries = [each for each in records.machines if keys in astuple(names_of(each, self._rulings))]
+        used = {label for entry in entries for label in entry.invitations}
+        known = [
+            each
+            for each in self._invitations(records, now_ms)
+            if each.left and now_ms <= each.expires_ms and not self._rulings.is_withdrawn(each.id)
+            if each.id in used or (each.has_unknown_users and not used)
+        ]
+        others = [each.name for each in holders(self._rulings) if each.name not in self._own]
+        if others and not used:
+            warning = (
+                f"it is not known here which invitation it has used. If {' or '.join(others)} has made that one for "
+                "several machines and runs an earlier version, it admits others until it expires"
+            )
+            outcome = replace(outcome, warnings=(warning,))
+        return self._withdraw(known, outcome, now_ms)
+
+    def _records(self, now_ms: int) -> InventoryRecords:
+        return self._inventory.records(now_ms) if self._inventory is not None else InventoryRecords()
+
+    def _invitations(self, records: InventoryRecords, now_ms: int) -> list[InvitationStatus]:
+        if self._inventory is None:
+            return []
+        users = users_by_label(records)
+        return [self._inventory.status_of(each, users.get(each.label, []), now_ms) for each in records.invitations]
+
+    # -- roles ---------------------------------------------------------------------------------------------------------
+
+    def set_roles(self, who: str, roles: Sequence[str], certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
+        """Replace the roles of a machine, by its name or fingerprint, whatever certificate it shows from now on."""
+        check_roles(roles)
+        name, keys = self._find(who, self._read(certificates), now_ms)
+        if not name or len(keys) == FINGERPRINT_BYTES:
+            raise UnknownNode(f"no machine with the key {who} is known here: 'zmesh machines' lists them")
+        known = self._rulings.ruling_on(_key_names(keys))
+        if known is not None and known.standing is Standing.REVOKED:
+            raise UsageError(f"{name} is revoked, and has no roles: `zmesh reinstate {name}` lets it in again")
+        if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
+            raise UsageError(f"{name} holds the authority itself, and {FOUNDING_ONLY}")
+        records = self._records(now_ms)
+        used = {label for entry in records.machines if entry.holder == keys for label in entry.invitations}
+        warnings = [
+            f"{name} knows the invitation {each.id}, with which it can join again under new keys, and get "
+            f"{' and '.join(each.roles) or 'no role'}: 'zmesh invite --withdraw {each.id}' prevents that"
+            for each in self._invitations(records, now_ms)
+            if each.is_open and each.id in used and set(each.roles) != set(roles)
+        ]
+        ruling = self._amend(Amendment(AmendmentKind.ROLES, keys, tuple(roles)), f"{name}/roles", now_ms)
+        return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
+
+    def _amend(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
+        """Its number is a time, so that of two holders that were apart, the one that has decided later prevails."""
+        content = msgspec.msgpack.encode(amendment)
+        return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, least_number=now_ms)
+
     # -- sharing the authority -----------------------------------------------------------------------------------------
 
     def give_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
@@ -129,10 +243,15 @@ class Administration:
         if name in self._own:
             raise UsageError(f"{name} is this machine, which has the founding key: it needs no share")
         verified = member.verified
+        roles = self._rulings.role_changes().given.get(member.machine.holder)
         certificate = self._authority.give_share(
-            name, verified.curve_public, verified.signing_public, now_ms, verified.roles
+            name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
         )
         protected = self._protect_own(members, now_ms)
+        if roles is not None:  # from now on, only the founding key's word on them counts
+            protected.append(
+                self._amend(Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms)
+            )
         ruling = self._rule(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
         return Outcome((ruling, *protected))
 
@@ -170,7 +289,13 @@ class Administration:
             self._sign_policy(replace(policy.order, number=policy.order.number + 1))
         theirs = [each for each in self._rulings.signed() if each.signer is not None and _is_same(each.signer, signer)]
         in_force = self._rulings.in_force()
-        return [self._sign(signed.ruling) for signed in theirs if signed.ruling in in_force]
+        return [self._sign(each.ruling) for each in theirs if each.ruling in in_force and self._counts(each.ruling)]
+
+    def _counts(self, ruling: Ruling) -> bool:
+        """False for roles that a share has given to a holder of the authority."""
+        amendment = amendment_in(ruling)
+        known = self._rulings.ruling_on(_key_names(amendment.about)) if amendment is not None else None
+        return known is None or known.standing is not Standing.AUTHORITY
 
     def _orphans(self, names: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
         """The members whose only certificate depends on this holder of a share."""
@@ -234,12 +359,14 @@ class Administration:
 
     # -- rulings -------------------------------------------------------------------------------------------------------
 
-    def _rule(self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"") -> Ruling:
+    def _rule(
+        self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", least_number: int = 1
+    ) -> Ruling:
         return self._sign(
             Ruling(
                 mesh_id=self._authority.mesh_id,
                 subject=keys,
-                number=self._rulings.next_number(keys),
+                number=max(least_number, self._rulings.next_number(keys)),
                 standing=standing,
                 name=name,
                 by=self._own[0] if self._own else "",
@@ -256,7 +383,10 @@ class Administration:
     def _store(self, signed: bytes) -> None:
         if not self._rulings.merge([signed], _refused):
             raise UsageError("this machine's share in the authority was taken back, so other nodes would refuse this")
-        self._rulings.store()
+        try:
+            self._rulings.store()
+        except KeystoreError as error:
+            raise KeystoreError(f"this was not done, because it cannot be stored: {error}") from None
 
     # -- finding a machine ---------------------------------------------------------------------------------------------
 
@@ -270,12 +400,12 @@ class Administration:
             found[name] = _Member(verified, chain)
         return found
 
-    def _find(self, who: str, members: Mapping[str, _Member]) -> tuple[str, bytes]:
+    def _find(self, who: str, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
         """The name and keys of the machine with this name or fingerprint."""
         certified = self._authority.certified()
         digest = parse_fingerprint(who)
         if who not in members and who not in certified and digest is not None:
-            return self._find_key(digest, members)
+            return self._find_key(digest, members, now_ms)
         if "/" in who:
             machine = who.partition("/")[0]
             raise UsageError(
@@ -291,15 +421,23 @@ class Administration:
             return who, there.machine.holder
         if issued is not None:
             return who, issued.holder
-        raise UnknownNode(f"no node is called {who!r} ({_list_names({**certified, **members})})")
+        listed = self._records(now_ms).machines  # another holder may have admitted it
+        if named := [each for each in listed if each.name == who]:
+            return who, max(named, key=lambda each: each.issued_ms).holder
+        names = {*certified, *members, *(each.name for each in listed)}
+        raise UnknownNode(f"no node is called {who!r} ({_list_names(names)})")
 
-    def _find_key(self, digest: bytes, members: Mapping[str, _Member]) -> tuple[str, bytes]:
+    def _find_key(self, digest: bytes, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
         for name, member in members.items():
             if digest in [keys.fingerprint for keys in member.chain.public_keys[: 2 if "/" in name else 1]]:
                 return name.partition("/")[0], member.machine.holder
         for ruling in self._rulings.in_force():
             if key_label(ruling) == show_fingerprint(digest):  # as ``reinstate`` names it
                 return ruling.name, ruling.subject
+        with suppress(KeystoreError):  # a damaged inventory must not prevent a revocation
+            for entry in self._records(now_ms).machines:
+                if names_of(entry, self._rulings).fingerprint == digest:
+                    return entry.name, entry.holder
         return "", digest  # an unknown key
 
 

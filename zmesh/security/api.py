@@ -34,6 +34,7 @@ from zmesh.security.certificates import (
     parse_join_string,
 )
 from zmesh.security.encrypt import EncryptedFiles
+from zmesh.security.inventory import Inventory, InventoryListing, InvitationStatus, Machine
 from zmesh.security.keys import NodeKeys, fingerprint_of
 from zmesh.security.keystore import (
     RENEW_AHEAD_MS,
@@ -51,6 +52,7 @@ from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.policy.rules import Act, Actor, Grant, Party, Policy
 from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, is_named, parse_sentence
+from zmesh.security.reach import Reach, Unreached
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Unsealed
 from zmesh.security.tls_certificates import WebAuthority
@@ -87,11 +89,15 @@ __all__ = [
     "Grant",
     "Identity",
     "IdentityLock",
+    "Inventory",
+    "InventoryListing",
     "Invitation",
+    "InvitationStatus",
     "IssuedCertificate",
     "Keystore",
     "LineBox",
     "LogEnd",
+    "Machine",
     "NodeKeys",
     "NodeNotary",
     "NodePolicy",
@@ -104,6 +110,7 @@ __all__ = [
     "PolicyProblem",
     "PolicySentence",
     "PolicyStatus",
+    "Reach",
     "Refusal",
     "RefusalReason",
     "Ruling",
@@ -116,6 +123,7 @@ __all__ = [
     "Token",
     "Tokens",
     "UnknownNode",
+    "Unreached",
     "Unsealed",
     "VerifiedCertificate",
     "Verifier",

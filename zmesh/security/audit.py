@@ -61,10 +61,12 @@ class AuditEvent(enum.StrEnum):
     MEMBER_RETURNED = "member.returned"  # the node was heard again
     MEMBER_REVOKED = "member.revoked"
     MEMBER_REINSTATED = "member.reinstated"
+    ROLES_CHANGED = "member.roles_changed"
     AUTHORITY_GIVEN = "authority.given"
     AUTHORITY_TAKEN = "authority.taken"
     INVITATION_MADE = "invitation.made"
     INVITATION_USED = "invitation.used"  # a machine was admitted
+    INVITATION_WITHDRAWN = "invitation.withdrawn"
     CERTIFICATE_ISSUED = "certificate.issued"  # by the authority on this machine
     CERTIFICATE_RENEWED = "certificate.renewed"  # a node has a new certificate
     POLICY_APPLIED = "policy.applied"

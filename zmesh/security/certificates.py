@@ -10,11 +10,12 @@ import base64
 import binascii
 import hashlib
 import hmac
+import logging
 import os
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property, lru_cache
 from itertools import chain, count
 from pathlib import Path
@@ -22,6 +23,7 @@ from typing import Final, Protocol
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 from nacl.exceptions import BadSignatureError, CryptoError
 from nacl.public import PrivateKey, PublicKey, SealedBox
 from nacl.signing import SigningKey, VerifyKey
@@ -45,6 +47,16 @@ from zmesh.core.trust import (
 )
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.audit import AuditEntry, AuditEvent, acting_user, note_at_once
+from zmesh.security.inventory_file import (
+    LOCK_TIMEOUT_S,
+    REMEMBER_MS,
+    InventoryFile,
+    InventoryRecords,
+    InvitationEntry,
+    MachineEntry,
+    combined,
+    label_of,
+)
 from zmesh.security.keys import (
     AuthorityFile,
     FileLock,
@@ -64,6 +76,8 @@ from zmesh.security.keys import (
     z85_encode,
 )
 from zmesh.security.tls_certificates import WebAuthority
+
+logger = logging.getLogger("zmesh")
 
 # -- certificates as bytes ---------------------------------------------------------------------------------------------
 #
@@ -614,8 +628,6 @@ def _checksum(body: bytes) -> bytes:
 # -- the authority -----------------------------------------------------------------------------------------------------
 
 DAY_MS = 86_400_000
-REMEMBER_MS = 7 * DAY_MS  # how long an expired invitation is remembered, for a better error message
-LOCK_TIMEOUT_S = 5.0  # a transaction takes milliseconds
 
 
 class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
@@ -638,6 +650,11 @@ class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unk
     roles: tuple[str, ...] = ()  # for that holder's certificate
     further: int = 0
 
+    def entry(self, invitation_id: bytes) -> InvitationEntry:
+        """The invitation without its secret."""
+        left = self.further + (not self.used_by)
+        return InvitationEntry(label_of(invitation_id), self.expires_ms, self.roles, left, bool(self.used_by))
+
 
 class AuthorityRecords(StoredRecord, dict=True):
     """``HOME/MESH/authority/ledger.msgpack``: the certificates and invitations that the authority has issued."""
@@ -654,6 +671,22 @@ class AuthorityRecords(StoredRecord, dict=True):
     def new_fingerprints(self) -> dict[str, bytes]:
         """The fingerprints of the keys that were certified since the file was read, by name. They are not stored."""
         return {}
+
+    @cached_property
+    def news(self) -> list[InventoryRecords]:
+        """What has happened since the file was read, for the inventory. Earlier versions refuse a ledger with more."""
+        return []
+
+    def entries(self) -> InventoryRecords:
+        """The names and the invitations, as entries of the inventory."""
+        used: dict[bytes, tuple[str, ...]] = {}
+        for invitation_id, invitation in self.invitations.items():
+            used[invitation.used_by] = (*used.get(invitation.used_by, ()), label_of(invitation_id))
+        machines = [
+            MachineEntry(name, issued.holder, 0, issued.not_after_ms, invitations=used.get(issued.holder, ()))
+            for name, issued in self.certified().items()
+        ]
+        return InventoryRecords(tuple(machines), tuple(each.entry(name) for name, each in self.invitations.items()))
 
     def may_have(self, name: str, holder: bytes) -> bool:
         """Whether the name is free, or belongs to ``holder``."""
@@ -689,6 +722,7 @@ class AuthorityStore:
         self._path = directory / "ledger.msgpack"
         self._lock_path = directory / "ledger.lock"
         self._lock_timeout_s = lock_timeout_s
+        self.inventory = InventoryFile(directory.parent)
 
     def read(self) -> AuthorityRecords:
         """The records as they are now. Raises ``KeystoreError``."""
@@ -706,11 +740,27 @@ class AuthorityStore:
             content = self.read()
             content.forget_invitations(now_ms)
             before = _Issued.of(content)
+            entries = content.entries()  # the ledger is about to forget a freed name, or an invitation's last user
             yield content
             save(self._path, content)
+            if content.news:
+                self._add_to_inventory(combined((entries, *content.news), now_ms), now_ms)
             note_at_once(self._path.parent.parent, before.news(content, now_ms))
         finally:
             lock.release()
+
+    def _add_to_inventory(self, news: InventoryRecords, now_ms: int) -> None:
+        try:
+            self.inventory.add(news, now_ms)
+        except KeystoreError as error:  # ``revoke`` then withdraws every invitation with unknown users
+            logger.error("a certificate or an invitation is missing in the inventory: %s", error)
+
+    def stamp(self) -> tuple[int, int]:
+        """A value that changes with the records."""
+        with suppress(OSError):
+            status = self._path.stat()
+            return status.st_ino, status.st_mtime_ns
+        return 0, 0
 
 
 class _Issued(Struct, frozen=True):
@@ -728,7 +778,7 @@ class _Issued(Struct, frozen=True):
         """The audit entries for all changes since then."""
         let_in = {}  # by holder: the invitation that it has used
         for invitation_id, invitation in records.invitations.items():
-            label = f"invitation {invitation_id.hex()[:12]}"
+            label = f"invitation {label_of(invitation_id)}"
             if invitation_id not in self.used_by:
                 until = show_time(invitation.expires_ms)
                 machines = f"{invitation.further + 1} machines" if invitation.further else "one machine"
@@ -808,7 +858,7 @@ class Authority(HoldsSecrets):
         with self._store.transaction(now_ms) as records:
             if not records.may_have(name, holder_of(curve_public, signing_public)):
                 raise NameTaken(f"the name {name!r} belongs to another machine of the mesh: choose another with --name")
-            return self._sign(records, name, curve_public, signing_public, now_ms)
+            return self._sign(records, name, curve_public, signing_public, now_ms, is_first=True)
 
     def web_authority(self) -> WebAuthority:
         """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the founding key."""
@@ -819,14 +869,22 @@ class Authority(HoldsSecrets):
             )
         return WebAuthority(self._signing_seed, self._mesh.name, self.mesh_id)
 
-    def renew(self, verified: VerifiedCertificate, now_ms: int, *, is_revoked: Callable[[bytes], bool]) -> bytes:
+    def renew(
+        self,
+        verified: VerifiedCertificate,
+        now_ms: int,
+        *,
+        is_revoked: Callable[[bytes], bool],
+        roles: Sequence[str] | None = None,
+    ) -> bytes:
         """Issue a new chain for a member that has proved that it has the keys of this valid certificate.
 
-        ``is_revoked(holder)`` returns whether keys were revoked, because other keys may have their name. Raises
-        ``NameTaken`` if the name belongs to other keys, since two holders of the authority have certified it.
+        ``is_revoked(holder)`` returns whether keys were revoked, because other keys may have their name. ``roles``
+        replace those of the certificate. Raises ``NameTaken`` if the name belongs to other keys, since two holders of
+        the authority have certified it.
         """
         name, holder = verified.name, holder_of(verified.curve_public, verified.signing_public)
-        roles = tuple(role for role in verified.roles if role != AUTHORITY_ROLE)
+        roles = tuple(role for role in (verified.roles if roles is None else roles) if role != AUTHORITY_ROLE)
         with self._store.transaction(now_ms) as records:
             if not records.may_have(name, holder) and not is_revoked(records.certificates[name].holder):
                 raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
@@ -841,6 +899,21 @@ class Authority(HoldsSecrets):
     def certified(self) -> dict[str, IssuedCertificate]:
         """The keys for which this machine has last certified each name."""
         return self._store.read().certified()
+
+    def stamp(self) -> tuple[int, int]:
+        """A value that changes whenever this machine issues a certificate or an invitation."""
+        return self._store.stamp()
+
+    def inventory(self) -> InventoryRecords:
+        """The entries that this machine has stored in its inventory."""
+        return self._store.inventory.read()
+
+    def end_invitation(self, label: str, now_ms: int) -> None:
+        """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
+        with self._store.transaction(now_ms) as records:
+            for invitation_id, invitation in records.invitations.items():
+                if label_of(invitation_id) == label:
+                    invitation.expires_ms = min(invitation.expires_ms, now_ms - 1)
 
     def sign_ruling(self, signed_part: bytes) -> tuple[bytes, bytes]:
         """Sign a ruling. Returns the signature, and the certificate that goes with it."""
@@ -904,19 +977,26 @@ class Authority(HoldsSecrets):
                     known = ", ".join(sorted(records.certified())) or "none"
                     raise UsageError(f"no machine of the mesh is called {free_name!r}: the names are {known}")
                 records.certificates[free_name] = FREED
-            records.invitations[invitation.invitation_id] = IssuedInvitation(
+            issued = records.invitations[invitation.invitation_id] = IssuedInvitation(
                 invitation.secret, invitation.expires_ms, roles=tuple(roles), further=machines - 1
             )
+            entry = replace(issued.entry(invitation.invitation_id), machines=machines, made_ms=now_ms)
+            records.news.append(InventoryRecords(invitations=(entry,)))
         return join_string
 
     def enrol(
-        self, request: EnrolRequest, now_ms: int, is_taken: Callable[[str, bytes], bool] = lambda name, holder: False
+        self,
+        request: EnrolRequest,
+        now_ms: int,
+        is_taken: Callable[[str, bytes], bool] = lambda name, holder: False,
+        is_withdrawn: Callable[[str], bool] = lambda label: False,
     ) -> EnrolAnswer:
         """Redeem an invitation, and return the answer for the joining machine. Raises ``InvitationError``.
 
         The invitation is marked as used on the disk before this returns. Only the same machine may ask again, in case
         the answer was lost. The caller must check that the connection was authenticated with ``request.curve_public``.
-        ``is_taken(name, holder)`` returns whether the name was certified elsewhere, for other keys.
+        ``is_taken(name, holder)`` returns whether the name was certified elsewhere, for other keys, and
+        ``is_withdrawn(label)`` whether rulings forbid the invitation.
         """
         holder = _check_request(request)
         with self._store.transaction(now_ms) as records:
@@ -924,14 +1004,24 @@ class Authority(HoldsSecrets):
             if invitation is None:
                 raise InvitationError(f"the invitation is unknown here, or expired long ago: {_AGAIN}")
             check_proof(request, invitation)
+            if is_withdrawn(label := label_of(request.invitation_id)):
+                raise InvitationError(f"the invitation was withdrawn: {_AGAIN}")
             check_unused(invitation, holder)
             check_unexpired(invitation, now_ms)
             invitation.further -= invitation.used_by not in (b"", holder)
             invitation.used_by = holder
             name = _free_name(records, request.name, holder, is_taken)
             certificate = self._sign(
-                records, name, request.curve_public, request.signing_public, now_ms, roles=invitation.roles
+                records,
+                name,
+                request.curve_public,
+                request.signing_public,
+                now_ms,
+                roles=invitation.roles,
+                is_first=True,
             )
+            user = MachineEntry(name, holder, invitations=(label,))
+            records.news.append(InventoryRecords((user,), (invitation.entry(request.invitation_id),)))
             return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
 
     def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
@@ -953,16 +1043,21 @@ class Authority(HoldsSecrets):
         now_ms: int,
         life_ms: int = NODE_LIFE_MS,
         roles: tuple[str, ...] = (),
+        *,
+        is_first: bool = False,
     ) -> bytes:
         above = decode_chain(self.share.certificate) if self.share is not None else []
         not_before_ms, not_after_ms = now_ms, now_ms + life_ms
         if above:
             given = above[0].certificate
             not_before_ms, not_after_ms = max(now_ms, given.not_before_ms), min(not_after_ms, given.not_after_ms)
+        keys = key_names(curve_public, signing_public)
+        # A machine that only renews its certificate here was admitted earlier, perhaps by another holder.
+        admitted_ms = now_ms if is_first and records.certificates.get(name, FREED).holder != keys.holder else 0
         certificate = Certificate(
             mesh_id=self.mesh_id,
             name=name,
-            serial=records.record(name, key_names(curve_public, signing_public), not_after_ms),
+            serial=records.record(name, keys, not_after_ms),
             curve_key=z85_decode(curve_public),
             signing_key=signing_public,
             issuer=self.share.name if self.share is not None else AUTHORITY,
@@ -970,7 +1065,10 @@ class Authority(HoldsSecrets):
             not_after_ms=not_after_ms,
             roles=roles,
         )
-        return encode_chain([sign(certificate, self._signing_seed), *above])
+        signed = encode_chain([sign(certificate, self._signing_seed), *above])
+        entry = MachineEntry(name, keys.holder, not_before_ms, not_after_ms, signed, admitted_ms)
+        records.news.append(InventoryRecords((entry,)))
+        return signed
 
 
 def numbered(name: str, first: int = 2) -> Iterator[str]:

@@ -4,6 +4,7 @@
     HOME/MESH/rulings.msgpack  revocations, shares in the authority, and the policy
     HOME/MESH/policies/        the policies that were in force here
     HOME/MESH/members.msgpack  certificates of the known machines
+    HOME/MESH/inventory.msgpack  all machines that were admitted, their last contacts, and the invitations
     HOME/MESH/authority/       only on machines that hold the authority
         key.msgpack            the founding key: only where the mesh was founded, or the key was restored
         ledger.msgpack         certificates and invitations that this machine has issued
@@ -71,6 +72,7 @@ from zmesh.security.certificates import (
     sign,
 )
 from zmesh.security.encrypt import EncryptedFiles, check_key, encrypt_mesh
+from zmesh.security.inventory import Inventory, Machine
 from zmesh.security.keys import (
     AuthorityFile,
     FileLock,
@@ -262,7 +264,18 @@ class Keystore:
     def administration(self) -> Administration:
         """The object that makes rulings about members. Raises ``KeystoreError`` as ``authority`` does."""
         authority = self.authority()
-        return Administration(authority, self.rulings(), self._issuer(self._mesh()).own_names())
+        inventory = self.inventory()  # with rulings of its own: one that the disk refuses must not stay in memory
+        return Administration(authority, inventory.rulings, list(inventory.own), inventory)
+
+    def inventory(self) -> Inventory:
+        """What this machine knows of all machines and invitations."""
+        nodes = filter(None, map(self._nodes.load, self._issuer(self._mesh()).own_names()))
+        own = {node.name: node.certificate for node in nodes}
+        return Inventory(self._directory, self.open_rulings(), own, is_founding=self.has_authority())
+
+    def machines(self, now_ms: int) -> list[Machine]:
+        """All machines that were admitted, as far as this one knows, without warnings about their roles."""
+        return list(self.inventory().listing(now_ms, warns=False).machines)
 
     def remembered(self) -> tuple[str, ...]:
         """The addresses of members that a node of this machine has stored last. Raises ``KeystoreError``.
@@ -368,13 +381,17 @@ class Keystore:
 
         That is due once half of its life is over. A certificate that a share has signed is replaced as soon as the
         founding key can be reached: the new one stays valid if the share is taken back, and earlier versions of zmesh
-        accept it.
+        accept it. So is one whose roles the authority has changed, because earlier versions go by the certificate.
         """
         machine = self._nodes.load(node_id.partition("/")[0])
         if machine is None or self.has_authority():
             return None
-        links = decode_chain(self._issuer(self._mesh()).given(machine) or machine.certificate)
+        given = self._issuer(self._mesh()).given(machine)
+        links = decode_chain(given or machine.certificate)
         leaf = links[0].certificate
+        holder = key_names(machine.keys.curve_public, machine.keys.signing_public).holder
+        if not given and self.rulings().role_changes().given.get(holder, leaf.roles) != leaf.roles:
+            return machine
         is_half_spent = leaf.not_after_ms - now_ms <= (leaf.not_after_ms - leaf.not_before_ms) // 2
         return machine if is_half_spent or (len(links) > 1 and is_founder_there) else None
 

@@ -29,6 +29,7 @@ from zmesh.core.rulings import (
 )
 from zmesh.core.trust import AUTHORITY_ROLE, CertificateRefused
 from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.security.amendments import Amendment, AmendmentKind, RoleChanges, amendment_in, is_amendment
 from zmesh.security.certificates import LOCK_TIMEOUT_S, decode_chain, encode_chain, is_genuine, prove
 from zmesh.security.keys import FileLock, StoredRecord, explained, is_there, load, save
 from zmesh.security.policy.history import PolicyHistory
@@ -151,6 +152,29 @@ class Rulings:
         """A digest of the rulings and the policy. It is equal on nodes that have the same ones, and never 0."""
         policy = self.policy
         return (self._book.digest + policy.token()) & DIGEST_MASK or 1 if policy is not None else self._book.digest
+
+    @property
+    def mesh(self) -> tuple[str, bytes]:
+        """The id of the mesh, and the public key of its authority."""
+        return self._mesh_id, self._authority_public
+
+    def role_changes(self) -> RoleChanges:
+        """The roles that the authority has changed since it certified them."""
+        given, without_share = {}, set()
+        with self._lock:
+            for signed in self._book:
+                ruling, amendment = signed.ruling, amendment_in(signed.ruling)
+                if amendment is not None and amendment.kind is AmendmentKind.ROLES:
+                    if self._book.in_force_for(ruling.subject, amendment.about) is ruling:
+                        given[amendment.about] = amendment.roles
+                elif signed.signer is None and ruling.standing is Standing.MEMBER and not is_amendment(ruling):
+                    without_share.add(ruling.subject)
+        return RoleChanges(given, frozenset(without_share))
+
+    def is_withdrawn(self, label: str) -> bool:
+        """Whether the invitation with this label was withdrawn."""
+        with self._lock:
+            return self._book.in_force(Amendment.withdrawing(label).subject) is not None
 
     def data(self) -> tuple[bytes, ...]:
         """All rulings and the policy, encoded to be sent."""
@@ -297,7 +321,7 @@ class Rulings:
         """
         if self._path is None:
             return
-        machines = dict(map(_machine_of, certificates.items()))
+        machines = dict(map(machine_certificate, certificates.items()))
         with self._lock:
             is_news = not self._members.items() >= machines.items()
             self._members |= machines
@@ -337,7 +361,7 @@ def _stamp(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def _machine_of(member: tuple[str, bytes]) -> tuple[str, bytes]:
+def machine_certificate(member: tuple[str, bytes]) -> tuple[str, bytes]:
     """The name of a member's machine, and its certificate: that of ``desk`` for ``desk/2``."""
     name, certificate = member
     machine, _, further = name.partition("/")

@@ -69,6 +69,11 @@ class SimulatedRulings:
         has_policy = any(host.rulings is not None and host.rulings.policy for host in self._host.world.hosts.values())
         return self._rulings.digest if has_policy else 0
 
+    @property
+    def known_digest(self) -> int:
+        """The digest of what this host has, even while its heartbeats say nothing of rulings."""
+        return self._rulings.digest
+
     def data(self) -> tuple[bytes, ...]:
         return self._rulings.data()
 

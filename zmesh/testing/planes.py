@@ -622,6 +622,10 @@ class SimulatedControl:
         """Tell the mesh of a policy that was signed here."""
         self._process.refresh_rulings()
 
+    def rulings_digest(self, node_id: str) -> int:
+        process = self._process
+        return process.rulings.known_digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
+
     def disconnected(self, node_id: str) -> None:
         self._process.disconnected(self._process.host.now, node_id)
 
@@ -694,6 +698,9 @@ class SimulatedCredentials:
 
     def open_rulings(self) -> Rulings:
         return rulings_of(self._host, self.identity.mesh)
+
+    def inventory(self) -> None:
+        return None
 
     def administration(self) -> Administration:
         """For policies. Nobody has a certificate that could be revoked: stop the host."""

@@ -588,6 +588,46 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
     trouble: _Detail = ""  # with the last part: why entries are missing
 
 
+# The next notes are only for nodes whose record has ``tells_rulings``.
+
+_Digest = Annotated[int, Meta(ge=0)]
+
+
+class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
+    """Asks which of the authority's decisions a node has."""
+
+    ticket: _Number
+
+
+class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
+    """The answer: the digests of the rulings that are in force, and of those on the disk."""
+
+    ticket: _Number
+    digest: _Digest
+    stored: _Digest  # 0 if the file cannot be read
+    cannot_store: bool = False  # its last attempt has failed
+
+
+class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
+    """Asks a holder of the authority for its inventory, from the entry with this index on."""
+
+    ticket: _Number
+    first: _Number
+
+
+class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=25):
+    """The answer: signed entries (``zmesh/security/inventory.py``), and the index of the next one, or 0 at the end."""
+
+    ticket: _Number
+    entries: bytes = b""
+    next: _Number = 0
+    refusal: _Detail = ""
+
+
+class InventoryNews(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=26):
+    """Tells another holder of the authority that the sender has issued something, so that it asks."""
+
+
 NodeNote = (
     AskOutcome
     | OutcomeNote
@@ -611,6 +651,11 @@ NodeNote = (
     | LossReport
     | AskAudit
     | AuditReport
+    | AskRulings
+    | RulingsReport
+    | AskInventory
+    | InventoryPage
+    | InventoryNews
 )
 
 

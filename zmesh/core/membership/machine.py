@@ -227,6 +227,10 @@ class Membership:
             self._rulings.spread(news)
         return self._end()
 
+    def rulings_of(self, node_id: str) -> int:
+        """The digest of rulings in a neighbour's last heartbeat; 0 if there was none."""
+        return self._rulings.digests.get(node_id, 0)
+
     def expel(self, node_id: str, certificate: bytes) -> None:
         """Stop sending to an introduced node that is now revoked. Call it after ``RulingsChanged``."""
         self._rulings.exclude(node_id, certificate)

@@ -120,6 +120,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     tenure: Count = 0  # a ``Tenure``; a number, so that later versions can add values
     voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0  # the voters that it asks for; 0 for the default
     voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the strong store, while it leads that
+    tells_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""

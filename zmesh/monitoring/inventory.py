@@ -1,0 +1,219 @@
+"""Keeps the inventory of a running node: notes its contacts, and exchanges entries with the holders of the authority.
+
+Each holder knows whom it has admitted. It tells the other holders of every change, so that they know a machine that has
+never started even while the holder is off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.core.membership.messages import MemberEventKind, NodeRecord
+from zmesh.errors import KeystoreError, NetworkError, UsageError
+from zmesh.incidents import IncidentKind
+from zmesh.interfaces import ControlNotice, PeerNotice
+from zmesh.messaging.data_plane import DataPlane
+from zmesh.messaging.dispatcher import Questions
+from zmesh.messaging.link import Link
+from zmesh.messaging.outbox import Outbox
+from zmesh.planes import NodeCredentials
+from zmesh.process.threads import in_thread
+from zmesh.registry.registry import Registry
+from zmesh.security.access import explain_refusal, machine_of
+from zmesh.security.administration import holders
+from zmesh.security.inventory import Inventory, InventoryListing
+from zmesh.security.policy.rules import Act
+from zmesh.security.reach import Reach, Unreached
+from zmesh.wire.data import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
+
+REVIEW_S: Final = 2.0  # changes within this time are stored together
+CONTACT_S: Final = 600.0  # how often the contact with nodes that stay is stored
+ANSWER_S: Final = 10.0  # for the pages that are fetched in the background
+MAX_PAGES: Final = 2048  # enough for the largest inventory
+MAX_ANSWERING: Final = 32  # questions that wait for the disk
+
+
+class MeshInventory:
+    """Used on the event loop's thread."""
+
+    def __init__(
+        self, plane: DataPlane, registry: Registry, credentials: NodeCredentials, link_to: Callable[[str], Link]
+    ) -> None:
+        self._runtime, self._registry, self._credentials, self._link_to = plane.runtime, registry, credentials, link_to
+        self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
+        self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted
+        self._to_ask: set[str] = set()  # holders of the authority that have news
+        self._answering = 0
+        self._questions = Questions(plane.runtime, plane.dispatcher, InventoryPage)
+        plane.dispatcher.register_note(AskInventory, self._asked)
+        plane.dispatcher.register_note(InventoryNews, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
+
+    async def listing(self, timeout_s: float) -> InventoryListing:
+        """See ``AgentNetwork.inventory``."""
+        asked = self._other_holders()
+        verdicts = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
+        self._note_all()
+        await self.store()
+        inventory, now_ms = await self._open(), self._runtime.wall_ms()
+        listing = await in_thread(inventory.listing, now_ms)
+        up = {machine_of(record.node_id): record for record in self._registry.records_up() if not record.client}
+        machines = tuple(
+            replace(each, is_there=True, has_authority=each.has_authority or bool(up[each.name].authority))
+            if each.name in up and not each.is_revoked and self._is_shown_by(up[each.name], each.fingerprint)
+            else each
+            for each in listing.machines
+        )
+        met = {*inventory.own, *(machine_of(record.node_id) for record in asked)}
+        off = {each.name for each in listing.expected(now_ms) if each.has_authority and each.name not in met}
+        unreached = (*filter(None, verdicts), *(Unreached(name, "off", "off or cut off") for name in sorted(off)))
+        reached = tuple(record.node_id for record, verdict in zip(asked, verdicts, strict=True) if verdict is None)
+        return InventoryListing(machines, listing.invitations, Reach(reached, unreached))
+
+    def _is_shown_by(self, record: NodeRecord, fingerprint: str) -> bool:
+        """Whether a running node has this key: an earlier machine of its name is listed too."""
+        return "/" in record.node_id or self._registry._fingerprint_of(record.node_id) == fingerprint
+
+    async def _open(self) -> Inventory:
+        inventory = await in_thread(self._credentials.inventory)
+        if inventory is None:
+            raise UsageError("a simulated mesh has no inventory: its registry lists the nodes")
+        return inventory
+
+    # -- contacts ------------------------------------------------------------------------------------------------------
+
+    def control_notice(self, notice: ControlNotice) -> None:
+        """Note a node that comes, goes, or has a new certificate. Call this before the registry gets the notice."""
+        if not isinstance(notice, PeerNotice) or not (record := notice.event.record).certificate:
+            return
+        name, kind = record.node_id, notice.event.kind
+        if record.authority and not record.client and kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED):
+            self._to_ask.add(name)
+        if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
+            self._certificates.pop(name, None)
+            self._note(record, self._registry._last_heartbeat_of(name))
+        elif self._certificates.get(name) != record.certificate:
+            self._certificates[name] = record.certificate
+            self._note(record, self._runtime.wall_ms())
+
+    def _note(self, record: NodeRecord, at_ms: int) -> None:
+        if at_ms >= self._heard.get(machine := machine_of(record.node_id), (record, 1))[1]:
+            self._heard[machine] = record, at_ms
+
+    def _note_all(self) -> None:
+        for record in self._registry._records_here():
+            is_own = record.node_id == self._runtime.node_id
+            self._note(record, self._runtime.wall_ms() if is_own else self._registry._last_heartbeat_of(record.node_id))
+
+    async def store(self) -> None:
+        """Store the contacts that were noted."""
+        heard, self._heard = self._heard, {}
+        contacts = [(each.node_id, each.certificate, each.software, at_ms) for each, at_ms in heard.values()]
+        if not any(certificate for _, certificate, _, _ in contacts):
+            return
+        own = self._runtime.node_id
+        try:
+            await in_thread((await self._open()).note_contacts, contacts, self._runtime.wall_ms())
+        except KeystoreError as error:
+            reason = f"'zmesh machines' will lack recent contacts: {error}"
+            self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
+        else:
+            self._runtime.incidents.end(IncidentKind.INVENTORY_NOT_STORED, source=own)
+
+    async def leave(self) -> None:
+        """Store the last contacts."""
+        self._note_all()
+        await self.store()
+
+    async def keep(self) -> None:
+        """Store contacts, and exchange news with the other holders of the authority. Runs until cancelled."""
+        all_at, told = 0.0, None
+        while True:
+            await asyncio.sleep(REVIEW_S)
+            if self._runtime.clock() >= all_at:
+                all_at = self._runtime.clock() + CONTACT_S
+                self._note_all()
+            await self.store()
+            others = self._other_holders() if self._is_holder() else []
+            if not others:
+                continue
+            with suppress(KeystoreError):  # reported by those who use the ledger
+                issued = await in_thread(lambda: self._credentials.authority().stamp())
+                if (news := (issued, [(each.node_id, each.incarnation) for each in others])) != told:
+                    told = news
+                    self._tell(others)
+            asked, self._to_ask = self._to_ask, set()
+            verdicts = await asyncio.gather(*(self._fetch(each, ANSWER_S) for each in others if each.node_id in asked))
+            self._to_ask.update(each.node_id for each in verdicts if each is not None and each.cause == "silent")
+
+    # -- the other holders of the authority ----------------------------------------------------------------------------
+
+    def _is_holder(self) -> bool:
+        return any(each.authority for each in self._registry.records_up() if each.node_id == self._runtime.node_id)
+
+    def _other_holders(self) -> list[NodeRecord]:
+        """One node of each other machine that says that it holds the authority. Its signature proves it."""
+        records = [each for each in self._registry._records_here() if each.authority and not each.client]
+        found = {machine_of(each.node_id): each for each in sorted(records, key=lambda each: each.tells_rulings)}
+        found.pop(machine_of(self._runtime.node_id), None)
+        return list(found.values())
+
+    def _tell(self, others: list[NodeRecord]) -> None:
+        for record in others:
+            if record.tells_rulings:
+                with suppress(NetworkError):  # it asks when it is back
+                    self._link_to(record.node_id).append_note(InventoryNews())
+
+    async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
+        """Store the entries of a holder."""
+        name, pages, first = record.node_id, list[bytes](), 0
+        if not record.tells_rulings:
+            return Unreached(name, "earlier_version", "an earlier version, which does not say whom it has admitted")
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (first or not pages) and len(pages) < MAX_PAGES:
+                    page = await self._questions.ask(self._link_to(name), partial(AskInventory, first=first))
+                    if page.refusal:
+                        return Unreached(name, "refused", page.refusal)
+                    pages.append(page.entries)
+                    first = page.next
+            await in_thread((await self._open()).add_pages, pages, self._runtime.wall_ms())
+        except TimeoutError:
+            return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
+        except KeystoreError as error:
+            return Unreached(name, "not_stored", f"its answer cannot be stored here: {error}")
+        except NetworkError as error:
+            return Unreached(name, "refused", str(error))
+        return None
+
+    def _asked(self, outbox: Outbox, note: AskInventory) -> None:
+        if self._answering >= MAX_ANSWERING:
+            outbox.append_note(InventoryPage(note.ticket, refusal="too many nodes ask it at once: try again"))
+            return
+        self._answering += 1
+        self._runtime.tasks.spawn(self._answer(outbox, note))
+
+    async def _answer(self, outbox: Outbox, note: AskInventory) -> None:
+        asker = outbox.origin.node_id
+        try:
+            inventory = await self._open()
+            is_holder = any(each.name == machine_of(asker) for each in holders(inventory.rulings))
+            if is_holder or self._runtime.access.may(asker, Act.ADMINISTER):
+                now_ms = self._runtime.wall_ms()
+                page = await in_thread(lambda: inventory.page(self._credentials.authority(), note.first, now_ms))
+                answer = InventoryPage(note.ticket, *page)
+            else:
+                answer = InventoryPage(
+                    note.ticket, refusal=explain_refusal(asker, Act.ADMINISTER, "")[:MAX_DETAIL_CHARS]
+                )
+        except NetworkError:
+            answer = InventoryPage(note.ticket, refusal="it cannot read its inventory: run 'zmesh machines' there")
+        finally:
+            self._answering -= 1
+        if outbox.closed is None:
+            outbox.append_note(answer)

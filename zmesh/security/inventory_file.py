@@ -1,0 +1,131 @@
+"""``HOME/MESH/inventory.msgpack``: what this machine has learnt about machines and invitations. It has no secrets.
+
+Entries only gain knowledge, in any order. So processes and machines combine theirs without agreeing on anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.security.keys import FileLock, StoredRecord, load, save
+
+MAX_ENTRIES: Final = 16_384  # of machines, some 500 bytes each. Beyond that, the longest silent ones are dropped
+MAX_USED: Final = 8  # invitations that are remembered for one machine
+REMEMBER_MS: Final = 7 * 86_400_000  # how long an expired invitation is remembered
+LOCK_TIMEOUT_S: Final = 5.0  # a transaction takes milliseconds
+LABEL_DIGITS: Final = 12
+
+
+def label_of(invitation_id: bytes) -> str:
+    """The name of an invitation in lists and in the audit log. Nobody can join with it."""
+    return invitation_id.hex()[:LABEL_DIGITS]
+
+
+class MachineEntry(Struct, frozen=True, array_like=True):
+    """A name, and the keys that were certified for it. Zero and empty values are not known."""
+
+    name: str
+    holder: bytes  # the hash of its keys
+    issued_ms: int = 0  # of its newest certificate
+    not_after_ms: int = 0
+    certificate: bytes = b""
+    admitted_ms: int = 0
+    invitations: tuple[str, ...] = ()  # the labels of those that it has used
+    contact_ms: int = 0
+    software: str = ""
+    home: str = ""  # the holder of the authority whose directory it shares, if any
+
+    def joined(self, other: MachineEntry) -> MachineEntry:
+        """All that both entries know."""
+        certified = max(self, other, key=lambda each: (each.issued_ms, each.not_after_ms, each.certificate))
+        heard = max(self, other, key=lambda each: (each.contact_ms, each.software))
+        return MachineEntry(
+            self.name,
+            self.holder,
+            certified.issued_ms,
+            certified.not_after_ms,
+            certified.certificate,
+            min(filter(None, (self.admitted_ms, other.admitted_ms)), default=0),
+            tuple(dict.fromkeys((*self.invitations, *other.invitations)))[-MAX_USED:],
+            heard.contact_ms,
+            heard.software or self.software or other.software,
+            max(self.home, other.home),
+        )
+
+
+class InvitationEntry(Struct, frozen=True, array_like=True):
+    """An invitation without its secret. Zero and empty values are not known."""
+
+    label: str
+    expires_ms: int
+    roles: tuple[str, ...]
+    left: int  # machines that it still admits
+    is_used: bool
+    machines: int = 0  # for how many it was made
+    made_ms: int = 0
+    by: str = ""  # the machine that has made it, and alone accepts it
+
+    def joined(self, other: InvitationEntry) -> InvitationEntry:
+        """All that both entries know."""
+        return InvitationEntry(
+            self.label,
+            min(self.expires_ms, other.expires_ms),
+            self.roles,
+            min(self.left, other.left),
+            self.is_used or other.is_used,
+            max(self.machines, other.machines),
+            max(self.made_ms, other.made_ms),
+            other.by or self.by,
+        )
+
+
+class InventoryRecords(StoredRecord):
+    """The content of the file, or a part of it."""
+
+    file_kind = "inventory"
+
+    machines: tuple[MachineEntry, ...] = ()
+    invitations: tuple[InvitationEntry, ...] = ()
+
+
+def combined(parts: Iterable[InventoryRecords], now_ms: int) -> InventoryRecords:
+    """All that these records know, in one order, without invitations that expired long ago."""
+    machines: dict[tuple[str, bytes], MachineEntry] = {}
+    invitations: dict[str, InvitationEntry] = {}
+    for part in parts:
+        for machine in part.machines:
+            known = machines.get(key := (machine.name, machine.holder))
+            machines[key] = machine if known is None else known.joined(machine)
+        for invitation in part.invitations:
+            invitations[invitation.label] = invitations.get(invitation.label, invitation).joined(invitation)
+    kept = sorted(machines.values(), key=lambda each: max(each.contact_ms, each.issued_ms))[-MAX_ENTRIES:]
+    recent = [each for each in invitations.values() if each.expires_ms + REMEMBER_MS > now_ms]
+    return InventoryRecords(
+        tuple(sorted(kept, key=lambda each: (each.name, each.holder))),
+        tuple(sorted(recent, key=lambda each: (each.made_ms, each.label))[-MAX_ENTRIES:]),
+    )
+
+
+class InventoryFile:
+    """The file. Its methods block and raise ``KeystoreError``; several threads and processes may use it."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "inventory.msgpack"
+
+    def read(self) -> InventoryRecords:
+        return load(self._path, InventoryRecords) or InventoryRecords()
+
+    def add(self, news: InventoryRecords, now_ms: int) -> None:
+        """Store these entries with those that are there."""
+        lock = FileLock(self._path.with_suffix(".lock"))
+        lock.acquire(LOCK_TIMEOUT_S)
+        try:
+            before = self.read()
+            if (after := combined((before, news), now_ms)) != before:
+                save(self._path, after)
+        finally:
+            lock.release()

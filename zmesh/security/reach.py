@@ -1,0 +1,43 @@
+"""``Reach``: the machines on which something has taken effect, and those on which it has not."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec import Struct
+
+MAX_NAMED: Final = 10  # machines in one sentence
+
+
+class Unreached(Struct, frozen=True):
+    """A node or a machine that was not reached, or did not do its part."""
+
+    node_id: str  # its name
+    # "off" also stands for a machine that is cut off, and "not_asked" means that no node runs here
+    cause: Literal["off", "silent", "not_stored", "earlier_version", "refused", "not_asked"]
+    detail: str  # for people: what that means, and what to do
+
+
+class Reach(Struct, frozen=True):
+    """Where an act on the mesh has taken effect."""
+
+    reached: tuple[str, ...] = ()  # the nodes that have confirmed it
+    unreached: tuple[Unreached, ...] = ()  # the others that it concerns
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has taken effect on all machines that it concerns."""
+        return not self.unreached
+
+    def shortfall(self) -> str:
+        """A sentence that names the machines that were not reached, with the reasons; "" if there are none."""
+        names: dict[str, list[str]] = {}
+        for each in self.unreached:
+            names.setdefault(each.detail, []).append(each.node_id)
+        return "; ".join(f"{some_of(found)} ({detail})" for detail, found in names.items())
+
+
+def some_of(names: list[str] | tuple[str, ...]) -> str:
+    """The first names, and the number of the others."""
+    more = f" and {len(names) - MAX_NAMED:,} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[:MAX_NAMED]) + more
