@@ -28,6 +28,7 @@ NUMBER_BITS: Final = 43  # of a message in its stream: 300,000 messages a second
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
 MAX_STREAMS: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
 MAX_DEAD_LETTERS: Final = 10_000  # nobody reads more; the oldest one is deleted, and counted
+MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # of dead letters, beyond which those that a policy refuses are not kept
 UNCHECKED: Final = (1 << 64) - 1
 STREAM_TABLES: Final = ("outbox_streams", "inbox_streams")
 _CHECKSUM_BYTES: Final = 4
@@ -99,7 +100,7 @@ class StoredRun(Struct):
     epoch: int = UNKNOWN  # of the sender's process that has numbered them
     oldest: int = 0  # when they are stored: the lowest number of their stream that the sender still has
     wanted: str = ""  # in the inbox: the capability or the queue to which shared messages were sent
-    node: str = ""  # in the outbox: the node of the agent that was chosen for shared messages
+    node: str = ""  # in the outbox: the node of the agent that was chosen for shared messages; see also ``withhold``
     origin: str = ""  # the node that sent them, if another one has taken them over
     earlier_attempts: int = 0  # that its only message has had at other agents
     is_suspect: bool = False  # a node was lost while it had them
@@ -388,6 +389,11 @@ class InboxTable(RunTable):
 
         self.journal.remove(write, doomed, done, may_wait=True)
 
+    def withhold(self, run: StoredRun, failure: FailedAttempts, done: Done[int] | None = None) -> None:
+        """Store one message of this node as a dead letter, in place of sending it. ``run.node`` must be set."""
+        row = seal(0, run)
+        self.journal.submit(lambda connection: self._letters.add(connection, *row, failure), done)
+
     def dead_letters(self, done: Done[list[DeadLetter]]) -> None:
         """Read all dead letters, oldest first, without payloads."""
         self.journal.submit(self._list, done)
@@ -398,7 +404,10 @@ class InboxTable(RunTable):
         self.journal.submit(lambda connection: self._letters.read(connection, wanted), done)
 
     def replay(self, letters: Iterable[int], done: Done[list[StoredRun]] | None = None) -> None:
-        """Return dead letters to the inbox, with no attempts counted. ``done`` gets the restored messages."""
+        """Return dead letters to the inbox, with no attempts counted. ``done`` gets the restored messages.
+
+        Those of ``withhold`` stay, since they belong into the outbox.
+        """
         wanted = list(letters)
         self.journal.submit(lambda connection: self._replay(connection, wanted), done)
 
@@ -449,20 +458,21 @@ class InboxTable(RunTable):
             self._table.replace(connection, run)
 
     def _move_to_dead_letters(self, connection: sqlite3.Connection, letter: NewDeadLetter) -> None:
-        """Make a message a dead letter. All earlier messages of its run have ended."""
-        row, number, failure = letter
+        """Make messages dead letters. All earlier messages of their run have ended."""
+        row, first, failure, more = letter
         run = self._table.undamaged_run(connection, row)
-        if run is None or number < run.first:
+        if run is None or first < run.first:
             return  # it was damaged, or is a dead letter already
         # Its sender gives it up now, so a later replay need not ask the sender.
-        run.earlier_attempts, run.is_suspect = 0, False
-        alone = seal(row >> NUMBER_BITS, replace(part_of(run, number), is_shared=False))
-        connection.execute("DELETE FROM attempts WHERE row = ?", (run.row_of(number),))
-        if number == run.last:
+        run.earlier_attempts, run.is_suspect, ids = 0, False, run.ids()
+        if first + more == run.last:
             self._table.delete(connection, [row])
         else:
-            self._shorten(connection, row, number + 1)
-        self._letters.add(connection, *alone, failure)
+            self._shorten(connection, row, first + more + 1)
+        for number in range(first, first + more + 1):
+            alone = seal(row >> NUMBER_BITS, replace(part_of(run, number, ids[number - run.first]), is_shared=False))
+            connection.execute("DELETE FROM attempts WHERE row = ?", (run.row_of(number),))
+            self._letters.add(connection, *alone, failure)
 
     def _list(self, connection: sqlite3.Connection) -> list[DeadLetter]:
         return [
@@ -471,6 +481,7 @@ class InboxTable(RunTable):
         ]
 
     def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredRun]:
+        letters = [letter for letter in letters if not self._letters.is_withheld(connection, letter)]
         rows = [row for row in (self._letters.take(connection, letter) for letter in letters) if row is not None]
         runs = [self._table.put_back(connection, row) for row in rows]
         for run in runs:
@@ -632,6 +643,7 @@ class NewDeadLetter(NamedTuple):
     row: int
     number: int
     failure: FailedAttempts
+    more: int = 0  # the messages behind it that become dead letters too
 
 
 class DeadLetterTable:
@@ -641,6 +653,7 @@ class DeadLetterTable:
         self.journal = journal
         self._limit = limit
         self._last = 0
+        self._taken: tuple[int, int] | None = None  # the number of letters and their bytes; None if not known
 
     def begin(self, connection: sqlite3.Connection) -> None:
         """Read the last number, so that none is used twice while the journal is open. Call this first."""
@@ -649,10 +662,22 @@ class DeadLetterTable:
     def add(
         self, connection: sqlite3.Connection, row: int, head: bytes, payload: bytes, failure: FailedAttempts
     ) -> int:
-        """Store a message with its row in the inbox. Returns its number. Beyond the limit, the oldest is deleted."""
+        """Store a message with its row in the inbox. Returns its number. Beyond the limit, the oldest is deleted.
+
+        A message without attempts was refused. It is dropped if there is no room, and 0 is returned: whoever may not
+        send must neither fill the disk, nor push out other letters.
+        """
+        if failure.attempts:
+            self._taken = None
+        elif not self._has_room(connection, len(payload)):
+            detail = "there is no room for more dead letters, so refused messages are lost: replay or purge some"
+            self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
+            return 0
         self._last += 1
         sealed = _seal_failure(self._last, row, failure)
         connection.execute("INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last, row, head, payload, sealed))
+        if not failure.attempts:
+            return self._last
         dropped = connection.execute(
             "DELETE FROM dead_letters WHERE letter <= "
             "(SELECT letter FROM dead_letters ORDER BY letter DESC LIMIT 1 OFFSET ?)",
@@ -662,6 +687,18 @@ class DeadLetterTable:
             detail = f"more than {self._limit:,} dead letters: the oldest were deleted; replay or purge them"
             self.journal.report_loss(JournalLoss("dead_letter_dropped", detail, dropped))
         return self._last
+
+    def _has_room(self, connection: sqlite3.Connection, size: int) -> bool:
+        query = "SELECT count(*), coalesce(sum(length(payload)), 0) FROM dead_letters"
+        count, taken = self._taken or connection.execute(query).fetchone()
+        has_room: bool = count < self._limit and taken + size <= MAX_REFUSED_BYTES
+        self._taken = (count + 1, taken + size) if has_room else (count, taken)
+        return has_room
+
+    def is_withheld(self, connection: sqlite3.Connection, letter: int) -> bool:
+        """Whether a letter is from ``InboxTable.withhold``."""
+        found = connection.execute("SELECT row, head FROM dead_letters WHERE letter = ?", (letter,)).fetchone()
+        return found is not None and (run := open_head(*found)) is not None and bool(run.node)
 
     def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredRun, FailedAttempts]]:
         """(letter, message, failure) of each, oldest first, without payloads. Damaged ones are set aside."""
@@ -683,7 +720,7 @@ class DeadLetterTable:
 
     def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
         """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""
-        query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
+        query, self._taken = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?", None
         for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
             if open_row(row, head, payload) is None or _open_failure(letter, row, failure) is None:
                 self._set_aside(connection, letter)
@@ -694,6 +731,7 @@ class DeadLetterTable:
 
     def purge(self, connection: sqlite3.Connection, letters: Iterable[int] | None) -> int:
         """Delete these letters, or all for None. Returns the number of deleted ones."""
+        self._taken = None
         if letters is None:
             return connection.execute("DELETE FROM dead_letters").rowcount
         doomed = ((letter,) for letter in letters)

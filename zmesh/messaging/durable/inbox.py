@@ -41,7 +41,7 @@ from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, ReceivedMessage, Route
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.process.loop import called_back
-from zmesh.security.access import NOBODY, explain_refused_message
+from zmesh.security.access import NOBODY
 from zmesh.security.sealing import purpose_of_message
 from zmesh.storage.epochs import UNKNOWN
 from zmesh.storage.messages import (
@@ -92,8 +92,8 @@ def runs_of(
 ) -> Iterator[tuple[StoredRun, int]]:
     """Divide a Post into runs as they are stored, each with the number before it that the sender still has.
 
-    Messages that were sent together differ only in their numbers, senders, ids and payloads. A message that the policy
-    of the mesh forbids expires at once: it is stored for a moment, because the numbers of its stream must have no gap.
+    Messages that were sent together differ only in their numbers, senders, ids and payloads. The policy of the mesh
+    decides the same for all messages of a run, so that those which it refuses become dead letters at once.
     """
     run: StoredRun | None = None
     before = room = ttl_ms = sender = 0
@@ -147,7 +147,7 @@ def runs_of(
                 message.message_type,
                 message.message_id,
                 message.timestamp,
-                max(1, wall_ms) if is_refused else wall_ms + ttl_ms if ttl_ms else 0,
+                wall_ms + ttl_ms if ttl_ms else 0,
                 [payload],
                 0,
                 second_text=node_id,
@@ -226,6 +226,7 @@ class DurableInbox:
         # By id: the agent that has done a message whose number does not tell that; 0 if another agent got the message.
         self.outcomes: dict[str, int] = {}
         self._unsaved_dead_letters: dict[tuple[int, int], StreamKey] = {}  # not committed yet, by row and number
+        self._refused_on_arrival: dict[int, None] = {}  # rows, until they have ended in the same turn of the loop
         self._dispatcher = InboxDispatcher(runtime, mailboxes, self._go_on, silence_s)
         self._updates = InboxUpdates(
             runtime.loop, self.table, self._incidents, lambda: self._is_leaving, self._on_dead_letters
@@ -362,9 +363,16 @@ class DurableInbox:
                 self._cached_bytes += stored.payload_bytes
             else:
                 stored.payloads = None
-        handing_out = self.machine.stored(now, [run_of(stored, now, wall_ms) for stored in fresh])
+        handing_out = self.machine.stored(now, [self._admit(run_of(stored, now, wall_ms), now) for stored in fresh])
         self._do(self.machine.answers(judged))  # first: the sender waits for it, and handlers may take long
         self._do(handing_out)
+
+    def _admit(self, run: InboxRun, now: float) -> InboxRun:
+        """Let a run that is refused end at once, as if it expired: it must not wait for an agent, and take room."""
+        if self._runtime.access.enforced is not None and self._permitted(run) == (run, False):
+            self._refused_on_arrival[run.row] = None
+            return run._replace(expires_at=now)
+        return run
 
     # -- handlers ------------------------------------------------------------------------------------------------------
 
@@ -562,8 +570,12 @@ class DurableInbox:
                     self.note_outcome(self._ids_of(run), run.stream.to_agent)
             elif effect.cause is Cause.MOVED:
                 self.note_outcome(self._ids_of(run), 0)
+            elif effect.cause is Cause.REFUSED or run.row in self._refused_on_arrival:
+                self._refuse(run)
+                continue
             else:
-                self._lose(run, effect.cause)
+                self._note_lost(LossCause.EXPIRED, run, "its ttl ran out before it was handled")
+                self._tell_outcome(run, Cause.EXPIRED.value, "")
             self._end(run)
 
     def _tell_outcome(self, run: InboxRun, outcome: str, error: str) -> None:
@@ -614,21 +626,27 @@ class DurableInbox:
         differs = next(at for at, sender in enumerate(senders) if may_send[sender] is not first)
         return run._replace(last=run.first + differs - 1), first
 
-    def _lose(self, run: InboxRun, cause: Cause) -> None:
-        """Report messages that have expired or are refused. Forbidden messages expire as soon as they are stored."""
-        while run.first <= run.last:
-            part, may_send = self._permitted(run)
-            if cause is Cause.REFUSED or may_send is False:
-                text = explain_refused_message(self._runs[run.row].second_text, run.stream.to_agent)
-                self._note_lost(LossCause.REFUSED, part, text)
-                self._tell_outcome(part, LossCause.REFUSED, text)
-            else:
-                self._note_lost(LossCause.EXPIRED, part, "its ttl ran out before it was handled")
-                self._tell_outcome(part, Cause.EXPIRED.value, "")
-            run = run._replace(first=part.last + 1)
+    def _refuse(self, run: InboxRun) -> None:
+        """Make dead letters of messages that the policy refuses, so that they can be replayed once it allows them."""
+        self._refused_on_arrival.pop(run.row, None)
+        stored = self._runs[run.row]
+        sender = stored.senders[run.first - stored.first]
+        text = self._runtime.access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
+        self._note_lost(LossCause.REFUSED, run, text)
+        self._tell_outcome(run, LossCause.REFUSED, text)
+        self._report_dead_letter(self._ids_of(run)[0], stored.to_agent, text)
+        self._end(run, FailedAttempts(text, self._runtime.wall_ms(), 0))
+
+    async def withhold(self, message: StoredRun, text: str) -> None:
+        """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
+        await called_back(partial(self.table.withhold, message, FailedAttempts(text, message.timestamp_ms, 0)))
+        self._runtime.losses.note_durable(
+            LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
+        )
+        self._report_dead_letter(message.message_id, message.to_agent, text)
 
     def _not_admitted(self, run: InboxRun, part: InboxRun, may_send: bool | None) -> None:
-        """Drop messages that are forbidden. If their sender is not known now, try again later."""
+        """End messages that are forbidden. If their sender is not known now, try again later."""
         now = self._runtime.clock()
         if may_send is None:
             self._do(self.machine.failed(now, run, SENDER_UNKNOWN))
@@ -713,12 +731,15 @@ class DurableInbox:
         stored, (message_id,) = self._runs[run.row], self._ids_of(run)
         self._note_lost(LossCause.DEAD_LETTER, run, effect.error)
         self._tell_outcome(run, "handler_error", effect.error)
+        self._report_dead_letter(message_id, stored.to_agent, effect.error)
+        self._end(run, FailedAttempts(effect.error, self._runtime.wall_ms(), effect.attempts))
+
+    def _report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
         reason = (
-            f"message {message_id} to agent {stored.to_agent} is a dead letter ({effect.error[:200]!r}): "
+            f"message {message_id} to agent {to_agent} is a dead letter ({error[:200]!r}): "
             "'zmesh dead-letters list' and network.dead_letters() list them; replay or purge them"
         )
-        self._incidents.report(IncidentKind.DEAD_LETTER, source=str(stored.to_agent), reason=reason)
-        self._end(run, FailedAttempts(effect.error, self._runtime.wall_ms(), effect.attempts))
+        self._incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
 
     def _ids_of(self, run: InboxRun) -> list[str]:
         stored = self._runs[run.row]
@@ -738,7 +759,7 @@ class DurableInbox:
             )
 
     def _end(self, run: InboxRun, failure: FailedAttempts | None = None) -> None:
-        """Remove messages that have ended. With a ``failure``, this one message becomes a dead letter."""
+        """Remove messages that have ended. With a ``failure``, they become dead letters."""
         stored = self._runs[run.row]
         if failure is None and stored.attempts.get(run.first, 0) >= self._attempts:
             self._has_ended_at_last_attempt = True
@@ -885,7 +906,7 @@ class InboxUpdates:
                 self._attempts.pop(stored.row_of(number), None)
                 self._ended.counted.append(stored.row_of(number))
         if failure is not None:
-            self._ended.new_dead_letters.append(NewDeadLetter(stored.row, run.first, failure))
+            self._ended.new_dead_letters.append(NewDeadLetter(stored.row, run.first, failure, count - 1))
         if not is_over:
             self._ended.begun[stored.row] = stored
         elif failure is None or run.last < stored.last:  # else the row goes with the dead letter, which may be replayed

@@ -22,7 +22,7 @@ from zmesh.messaging.arguments import check_agent_id, check_destination, check_t
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.inbox import DurableInbox, size_of
-from zmesh.messaging.durable.outbox import DurableOutbox, MeshView, new_epoch, resent_run, text_of
+from zmesh.messaging.durable.outbox import DurableOutbox, MeshView, new_epoch, resent_run, text_of, withheld_run
 from zmesh.messaging.durable.posts import PostNotes
 from zmesh.messaging.durable.takeover import JobTakeover, WaitingMessages
 from zmesh.messaging.mailbox import Creditor
@@ -31,6 +31,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageState, MessageType, message_sources
 from zmesh.process.threads import in_thread
 from zmesh.security.audit import AuditEvent, note_on_files
+from zmesh.security.policy.rules import Act
 from zmesh.storage.files import JournalLoss, holds_messages
 from zmesh.storage.journal import Done, Journal, wait_for
 from zmesh.storage.messages import (
@@ -278,6 +279,17 @@ class DurableMessages:
         kind, priority = MessageType.BROADCAST + SEALED * is_sealed, int(MessagePriority.NORMAL)
         return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.to, group)
 
+    def withhold(self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool) -> Awaitable[None]:
+        """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
+        if self.inbox is None:
+            raise NotJoined("this node has left the mesh: join again, then publish")
+        runtime, node_id = self._runtime, self._mesh().home_of(copy.to_agent) or self._runtime.node_id
+        kind, priority = MessageType.BROADCAST + SEALED * is_sealed, int(MessagePriority.NORMAL)
+        message_id = f"{new_epoch():012x}:{copy.to_agent:x}:{priority}:1"
+        head = copy.to_agent, priority, 1, 1, [from_agent], kind, message_id, runtime.wall_ms(), 0
+        message = StoredRun(*head, [payload], len(payload), runtime.node_id, group=group, wanted=copy.to, node=node_id)
+        return self.inbox.withhold(message, runtime.access.explain(node_id, Act.SUBSCRIBE, group))
+
     def work_of(self, agent_id: int) -> int:
         """How many unfinished messages an agent has from this node that other agents could do as well."""
         return self.outbox.work_of(agent_id) if self.outbox is not None else 0
@@ -414,13 +426,25 @@ class DurableMessages:
             check_destination(to)
         outbox, inbox = await self._open()
         if to is None:
-            return await inbox.replay(wanted)
+            return await inbox.replay(wanted) + await self._send_withheld(outbox, inbox, wanted)
         found = await inbox.letters(wanted)
         sent = [self._resend_dead_letters(outbox, letter, to) for letter in found]
         await asyncio.gather(*sent)
         inbox.note_outcome([letter.message_id for letter in found], 0)
         await inbox.purge(wanted)  # if the process ends before, the other agent may get them twice, under the same ids
         return len(found)
+
+    async def _send_withheld(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
+        """Send the dead letters that this node has kept from members of groups, if these may have them now."""
+        found = await asyncio.gather(*(inbox.letters([letter]) for letter in letters))
+        allowed = {
+            letter: run
+            for letter, runs in zip(letters, found, strict=True)
+            for run in runs
+            if run.node and self._mesh().may_hear(run.to_agent, run.group)
+        }
+        await asyncio.gather(*map(outbox.send_withheld, allowed.values()))
+        return await inbox.purge(list(allowed)) if allowed else 0
 
     def _resend_dead_letters(
         self, outbox: DurableOutbox, letter: StoredRun, to: int | Capability
@@ -620,23 +644,29 @@ class StoredDeadLetters:
         if to is not None:
             return self._resend_dead_letters(wanted, to)
         found: list[StoredRun] = wait_for(lambda done: self.inbox.replay(wanted, done))
-        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
-        return len(found)
+        withheld: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))  # only these are left
+        if withheld:
+            self._send(list(map(withheld_run, withheld)), wanted)
+        note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(withheld))
+        return len(found) + len(withheld)
 
     def _resend_dead_letters(self, wanted: list[int], to: int) -> int:
         check_agent_id(to)
         found: list[StoredRun] = wait_for(lambda done: self.inbox.letters(wanted, done))
         wall_ms, _ = message_sources.get()
-        outbox = OutboxTable(self._journal, wall_ms())
-        runs = [resent_run(letter, to, wall_ms()) for letter in found]
-        epoch = new_epoch()
-        for run in runs:
-            stream, run.epoch = (to, run.priority), epoch
-            run.first = run.last = outbox.last_numbers[stream] = outbox.last_numbers[stream] + 1
-        wait_for(lambda done: outbox.append(runs, done))
-        self._delete(wanted)
+        self._send([resent_run(letter, to, wall_ms()) for letter in found], wanted)
         note_on_files(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
         return len(found)
+
+    def _send(self, runs: list[StoredRun], letters: list[int]) -> None:
+        """Store messages in the outbox, and delete the dead letters that they were."""
+        wall_ms, _ = message_sources.get()
+        outbox, epoch = OutboxTable(self._journal, wall_ms()), new_epoch()
+        for run in runs:
+            stream, run.epoch = (run.to_agent, run.priority), epoch
+            run.first = run.last = outbox.last_numbers[stream] = outbox.last_numbers[stream] + 1
+        wait_for(lambda done: outbox.append(runs, done))
+        self._delete(letters)
 
     def purge(self, letters: Iterable[int] | None = None) -> int:
         """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``."""

@@ -140,6 +140,9 @@ class MeshView(Protocol):
     def may_pass_on(self, job: StoredRun, to_agent: int) -> bool:
         """Whether the policy lets this node give a job of another node to that agent."""
 
+    def may_hear(self, agent_id: int, group: str) -> bool:
+        """Whether the policy still lets a member get the messages of a group."""
+
     def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
         """Whether the policy lets that agent send to ``to_agent``, or publish to ``group``. None: not known now."""
 
@@ -310,6 +313,10 @@ class DurableOutbox:
     def resend_dead_letter(self, letter: StoredRun, to_agent: int, to: str) -> asyncio.Future[Receipt]:
         """Store a dead letter for another agent, as a message from the one that has failed. It keeps its id."""
         return self._submit_whole(resent_run(letter, to_agent, self._runtime.wall_ms(), to))
+
+    def send_withheld(self, letter: StoredRun) -> asyncio.Future[Receipt]:
+        """Store a dead letter of ``InboxTable.withhold`` for the agent that it was meant for."""
+        return self._submit_whole(withheld_run(letter))
 
     def take_over(self, received: StoredRun, to_agent: int) -> asyncio.Future[Receipt]:
         """Store jobs from this node's inbox for another agent, in place of their sender. They keep their ids."""
@@ -573,7 +580,7 @@ class DurableOutbox:
         return [one for one in found if self._mesh.may_pass_on(stored, one)] if stored.origin else found
 
     def _stand_in(self, stored: StoredRun) -> int | None:
-        if stored.origin and self._runtime.access.policy is not None:
+        if stored.origin and self._runtime.access.enforced is not None:
             return min(self._workers_for(stored), key=self.work_of, default=None)
         return self._mesh.stand_in(wanted_of(stored.second_text), stored.senders[0])
 
@@ -1151,6 +1158,11 @@ def resent_run(letter: StoredRun, to_agent: int, wall_ms: int, to: str = "") -> 
         second_text=to,
         trace=letter.trace,
     )
+
+
+def withheld_run(letter: StoredRun) -> StoredRun:
+    """A dead letter of ``InboxTable.withhold`` as it is sent."""
+    return msgspec.structs.replace(letter, second_text=letter.wanted, wanted="", node="")
 
 
 def run_of(stored: StoredRun) -> OutboxRun:

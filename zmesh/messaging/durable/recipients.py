@@ -80,6 +80,8 @@ class Recipients:
         self._is_loaded = False
         self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}  # by node: the link it was asked over, and its answer
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
+        self._outdated: dict[str, None] = {}  # those of ``_asked`` whose members were judged by an earlier policy
+        self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_note(AskMembers, self._receive_question)
         plane.dispatcher.register_note(MembersNote, self._receive_members)
 
@@ -116,8 +118,8 @@ class Recipients:
         if isinstance(wanted, GroupQueue):
             for takers in (self._listed(wanted), self._members_to_serve((wanted.pattern, wanted.name))):
                 there = [one for one in takers if self.reachability(one) is Reachability.PRESENT and one != from_agent]
-                if there:
-                    return self._least_busy(there)
+                if allowed := [one for one in there if self.may_hear(one, wanted.pattern)]:
+                    return self._least_busy(allowed)
             return None
         with suppress(UnknownAgent, Refused):
             return self._router.choose(wanted, from_agent).agent_id
@@ -137,8 +139,10 @@ class Recipients:
         access = self._runtime.access
         if not group:
             return access.may_send(node_id, from_agent, to_agent)
-        if access.policy is not None and not self._is_member(to_agent, group):
+        if access.enforced is not None and not self._is_member(to_agent, group):
             return None  # else a publisher could send to any agent. This one may join soon
+        if node_id != self._runtime.node_id and not access.may_here(Act.SUBSCRIBE, group, to_agent):
+            return False
         if not is_sealed and not access.may_publish_openly(node_id, group):
             return False
         return access.may_publish(node_id, group, from_agent)
@@ -167,6 +171,7 @@ class Recipients:
             listed = list(filter(self._registry.incarnation_of, older))
             check_sealable(group, has_queues=any(one.to for one in copies), older=listed)
             copies, older = dict(self._sealed(from_agent, group, copies, data)), []
+        withheld = {copy: copies.pop(copy) for copy in list(copies) if not self.may_hear(copy.to_agent, group)}
         if not (copies or older):
             raise UnknownAgent(
                 f"nobody else is in group {group!r} and may hear it, or was when this node last published durably to "
@@ -174,7 +179,11 @@ class Recipients:
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
         publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed)
-        receipts = await asyncio.gather(*starmap(publish, copies.items()))
+        storing = asyncio.gather(*starmap(publish, copies.items()))
+        if withheld:
+            withhold = partial(self._durable.withhold, from_agent, group, is_sealed=is_sealed)
+            await asyncio.gather(storing, *starmap(withhold, withheld.items()))
+        receipts = await storing
         receipt = Receipt(GroupDelivery(receipts), 0, receipts[0].message_id if receipts else f"{group}:earlier")
         if older:
             await self._groups.publish_to_earlier(from_agent, group, data, receipt.message_id)
@@ -205,8 +214,6 @@ class Recipients:
         plain = (self._members_to_serve(key).values() for key in keys if not key[1])
         members = {one.agent_id: one for each in plain for one in each if one.agent_id != from_agent}
         for agent_id, member in members.items():
-            if not self._may_subscribe(agent_id, group):
-                continue
             wait_s = self._absence_s if member.is_lasting else min(PASSING_S, self._absence_s)
             yield Copy(agent_id, int(wait_s * MS))
         for pattern, name in keys:
@@ -214,7 +221,7 @@ class Recipients:
             if name and (taker := self._choose_member(queue, from_agent)) is not None:
                 yield Copy(taker, to=text_of(queue))
 
-    def _may_subscribe(self, agent_id: int, group: str) -> bool:
+    def may_hear(self, agent_id: int, group: str) -> bool:
         """Whether the policy still lets the agent hear this group. An absent one may: it was checked when it joined."""
         node_id = self.home_of(agent_id)
         return node_id is None or self._runtime.access.may(node_id, Act.SUBSCRIBE, group, agent_id) is not False
@@ -339,7 +346,8 @@ class Recipients:
             return None
         link = self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
         asked = self._asked.get(node_id)
-        if asked is None or asked[0] is not link:
+        if asked is None or asked[0] is not link or node_id in self._outdated:
+            self._outdated.pop(node_id, None)
             asked = self._asked[node_id] = link, asyncio.Event()
             link.append_note(AskMembers())
         return asked[1]
