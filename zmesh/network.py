@@ -5,7 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing, contextmanager
 from functools import partial
 from types import TracebackType
@@ -69,6 +77,10 @@ class Context(CallContext):
     def __init__(self, network: AgentNetwork, message: ReceivedMessage, threads: Threads) -> None:
         super().__init__(message, threads)
         self.network = network  # that serves the function; its calls end with the deadline of this one
+
+
+class _NoContext:
+    """For type checkers: only ``object`` and ``Any`` accept it."""
 
 
 class AgentNetwork:
@@ -195,18 +207,38 @@ class AgentNetwork:
         self._own.policy.warn_of(agent.capabilities)
         return agent
 
+    # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
+    # A first parameter that accepts anything would pass for a Context, so it comes first, and is not checked.
     @overload
     def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
     @overload
     def remote(
         self,
-        function: Callable[Concatenate[Context, P], AsyncIterable[R] | Iterator[R]],
+        function: Callable[Concatenate[_NoContext, ...], AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[..., R]: ...
+    @overload
+    def remote(
+        self,
+        function: Callable[Concatenate[_NoContext, ...], Coroutine[Any, Any, R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> Remote[..., R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[_NoContext, ...], R], /, **options: Unpack[CallOptions]
+    ) -> Remote[..., R]: ...
+    @overload
+    def remote(
+        self,
+        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
     ) -> RemoteStream[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[Concatenate[Context, P], Awaitable[R]], /, **options: Unpack[CallOptions]
+        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
     def remote(
@@ -214,10 +246,14 @@ class AgentNetwork:
     ) -> Remote[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[P, AsyncIterable[R] | Iterator[R]], /, **options: Unpack[CallOptions]
+        self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
     ) -> RemoteStream[P, R]: ...
     @overload
-    def remote(self, function: Callable[P, Awaitable[R]], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
+    def remote(self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
     def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:

@@ -1,0 +1,73 @@
+"""For type checkers, not to be run. mypy fails if a line with a waiver has no error."""
+
+from collections.abc import AsyncIterator, Generator, Iterator
+from typing import Any, assert_type
+
+import zmesh
+
+
+@zmesh.function
+async def summarize(text: str, max_words: int = 50, timeout_s: int = 0) -> str:
+    return text
+
+
+@zmesh.function(concurrency=4, raises=KeyError)
+def embed(text: str) -> list[float]:
+    return [0.0]
+
+
+async def write(about: str) -> AsyncIterator[str]:
+    yield about
+
+
+def count(context: zmesh.Context, n: int) -> Iterator[int]:
+    context.progress(0.5)
+    yield n
+
+
+def halves(n: int) -> Generator[float, None, None]:
+    yield n / 2
+
+
+async def plan(context: zmesh.Context, topic: str) -> int:
+    await context.progress(0.5)
+    return len(await context.network.remote(embed)(topic))
+
+
+def show(value: object, width: int) -> str:
+    return str(value)
+
+
+def keep(value: Any) -> bool:
+    return True
+
+
+class Model:
+    @zmesh.function
+    def predict(self, x: float) -> float:
+        return x
+
+
+async def main(network: zmesh.AgentNetwork) -> None:
+    await network.serve(Model().predict)
+    assert_type(await network.remote(summarize, timeout_s=5)("a", max_words=3, timeout_s=1), str)
+    assert_type(await network.remote(embed)("a"), list[float])
+    assert_type(await network.remote(plan)("a"), int)
+    assert_type(await network.remote(show)(1, 2), str)
+    assert_type(await network.remote(keep)(1), bool)
+    assert_type(await network.remote(Model().predict).all(1.0), dict[str, float | Exception])
+    async for token in network.remote(write)("the sea"):
+        assert_type(token, str)
+    async for number in network.remote(count)(3):
+        assert_type(number, int)
+    async for half in network.remote(halves)(3):
+        assert_type(half, float)
+    async for short in network.remote(summarize).map(["a"], max_words=3):
+        assert_type(short, str)
+    await network.remote("summarize")(text="a")
+    async for _ in network.remote("write")(about="a"):
+        pass
+    await network.remote(summarize)("a", max_words="3")  # type: ignore[arg-type]  # a text
+    await network.remote(plan)(subject="tides")  # type: ignore[call-arg]  # another name
+    await network.remote(embed).all(5)  # type: ignore[arg-type]  # a number
+    network.remote(count)("3")  # type: ignore[arg-type]  # a text
