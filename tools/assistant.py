@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from importlib import import_module
+from itertools import chain
 from math import inf
 from typing import Final
 
@@ -22,7 +23,9 @@ import zmesh
 from zmesh.config import CLIENT_SETTINGS, LISTEN, NAME_FORM, NetworkConfig
 from zmesh.errors import UsageError
 from zmesh.gateway.assistant import Assistant, group_to_hear
-from zmesh.gateway.mcp import Message, Notify, RpcError, read, respond
+from zmesh.gateway.function_tools import patterns_in
+from zmesh.gateway.mcp import LISTEN as LISTEN_METHOD
+from zmesh.gateway.mcp import Message, Notify, RpcError, changes, read, respond
 from zmesh.tools.console import ExitCode, Report, discard_output, run_program
 from zmesh.tools.options import Argument, ClientChoice, Parser, add_flags, choose, disk_command, local_addresses
 from zmesh.tools.terminal import StopRequest, reading, stop_on_signals
@@ -47,6 +50,13 @@ ARGUMENTS: Final = (
         group_to_hear,
         options={"dest": "groups", "action": "append", "default": []},
     ),
+    Argument(
+        "--functions",
+        "list these functions as tools; * matches any text",
+        "NAME,...",
+        patterns_in,
+        options={"action": "append", "default": []},
+    ),
 )
 
 
@@ -56,14 +66,14 @@ LAST_ANSWERS_S: Final = 5.0  # after joining, for requests that are still open w
 
 
 @disk_command("mcp", HELP, *ARGUMENTS)
-def mcp(choice: ClientChoice, own_name: str, groups: Sequence[str]) -> list[Report]:
+def mcp(choice: ClientChoice, own_name: str, groups: Sequence[str], functions: Sequence[list[str]]) -> list[Report]:
     """Serve the assistant until it ends."""
     level = choice.log_level.upper()
     handler = logging.StreamHandler()  # on standard error, because standard output carries the protocol
     handler.setLevel(level)  # the root logger's level does not limit libraries that set their own, such as zeroconf
     logging.basicConfig(level=level, handlers=[handler])
     with stop_on_signals() as stop:
-        asyncio.run(_serve_until_stopped(choice, own_name, groups, stop))
+        asyncio.run(_until_stopped(partial(_serve, choice, own_name, groups, [*chain(*functions)]), stop))
     if stop.is_set:
         raise KeyboardInterrupt
     return []
@@ -80,18 +90,18 @@ def _main(argv: Sequence[str]) -> int:
     for argument in ARGUMENTS:
         argument.add_to(parser)
     parsed = parser.parse_args(argv)
-    mcp(choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parsed), parsed.own_name, parsed.groups)
+    mcp(choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parsed), parsed.own_name, parsed.groups, parsed.functions)
     return ExitCode.OK
 
 
-async def _serve_until_stopped(choice: ClientChoice, name: str, groups: Sequence[str], stop: StopRequest) -> None:
+async def _until_stopped(serve: Callable[[], Coroutine[object, object, None]], stop: StopRequest) -> None:
     stop.attach()
-    await stop.unless_set(_serve(choice, name, groups))
+    await stop.unless_set(serve())
 
 
-async def _serve(choice: ClientChoice, name: str, groups: Sequence[str]) -> None:
+async def _serve(choice: ClientChoice, name: str, groups: Sequence[str], functions: Sequence[str]) -> None:
     assistant = Assistant(name)
-    serving = assistant.tasks.spawn(_serve_standard_streams(assistant), "the assistant's standard streams")
+    serving = assistant.tasks.spawn(_serve_standard_streams(assistant, functions), "the assistant's standard streams")
     try:
         config = await asyncio.to_thread(_config, choice, name)
         assistant.tasks.spawn(_join(assistant, config, groups), "joining the mesh")
@@ -153,12 +163,15 @@ def _config(choice: ClientChoice, name: str) -> NetworkConfig:
 class Requests:
     """Answers the messages of one assistant."""
 
-    def __init__(self, assistant: Assistant, write: Callable[[object], None]) -> None:
+    def __init__(self, assistant: Assistant, write: Callable[[object], None], functions: Sequence[str] = ()) -> None:
+        self._functions = functions  # the names and patterns of those that are tools
         self._assistant = assistant
         self._write = write
         self._open: dict[object, asyncio.Task[None]] = {}  # by request id
         self._unfinished: dict[asyncio.Task[None], None] = {}
         self._last_read: Message | None = None  # the last answered 'read'
+        self._endless: set[asyncio.Task[None]] = set()  # they tell of changes, and have no answer to wait for
+        self._is_initialized = False
 
     def receive(self, line: bytes) -> None:
         """Receive a message or a batch, and start to answer it."""
@@ -180,6 +193,11 @@ class Requests:
             self._open[message["id"]] = task
             task.add_done_callback(partial(self._forget, message["id"]))
             tasks.append(task)
+            if message["method"] == LISTEN_METHOD and self._functions:
+                self._keep_open(task)
+            elif message["method"] == "initialize" and self._functions and not self._is_initialized:
+                self._is_initialized = True
+                self._keep_open(self._start(self._tell_changes()))
         if received.is_batch:
             self._start(self._answer_batch(tasks, responses))
 
@@ -189,12 +207,21 @@ class Requests:
         task.add_done_callback(self._unfinished.pop)
         return task
 
+    def _keep_open(self, task: asyncio.Task[None]) -> None:
+        self._endless.add(task)
+        task.add_done_callback(self._endless.discard)
+
+    async def _tell_changes(self) -> None:
+        """Clients that begin with ``initialize`` hear of changes without asking."""
+        async for change in changes(self._assistant, self._functions):
+            self._write(change)
+
     def _forget(self, request: object, task: asyncio.Task[None]) -> None:
         if self._open.get(request) is task:  # else a later request has the same id
             del self._open[request]
 
     async def _answer(self, message: Message, tell: Notify) -> None:
-        response = await respond(self._assistant, message, self._write)
+        response = await respond(self._assistant, message, self._write, functions=self._functions)
         if message["params"].get("name") == "read":
             self._last_read = message
         tell(response)
@@ -206,7 +233,7 @@ class Requests:
 
     async def finish(self) -> None:
         """Wait for the open answers after the end of input: with ``echo ... | zmesh mcp``, the output is still read."""
-        if tasks := list(self._unfinished):
+        if tasks := [task for task in self._unfinished if task not in self._endless]:
             await self._assistant.entered()
             await asyncio.wait(tasks, timeout=LAST_ANSWERS_S)
 
@@ -226,9 +253,9 @@ def _write(message: object) -> None:
         discard_output()
 
 
-async def _serve_standard_streams(assistant: Assistant) -> None:
+async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]) -> None:
     """Serve the assistant that started this program, one message a line, until it closes standard input."""
-    requests, ended, parts = Requests(assistant, _write), asyncio.Event(), list[bytes]()
+    requests, ended, parts = Requests(assistant, _write, functions), asyncio.Event(), list[bytes]()
 
     def receive(data: bytes) -> None:
         for number, part in enumerate(data.split(b"\n")):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Final
 
+import msgspec
 from starlette.applications import Starlette
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
@@ -22,6 +23,7 @@ from zmesh import (
     ConcurrentWrites,
     ConfigurationError,
     HandlerFailed,
+    InvalidArguments,
     JournalError,
     MailboxFull,
     MessageTooLarge,
@@ -36,6 +38,7 @@ from zmesh import (
 )
 from zmesh.gateway import mcp_http, page, rest, websocket
 from zmesh.gateway.access import Gateway, NoSuchKey, gateway_of
+from zmesh.gateway.functions import problem_of
 from zmesh.gateway.limits import Limits, TooMuch
 from zmesh.gateway.operations import OPERATIONS
 from zmesh.gateway.rights import NotLetIn, Permit
@@ -53,6 +56,7 @@ _STATUS: Final[tuple[tuple[type[NetworkError], int], ...]] = (  # the first matc
     (ConcurrentWrites, 409),
     (ValueChanged, 412),
     (MessageTooLarge, 413),
+    (InvalidArguments, 422),
     (HandlerFailed, 502),
     (MailboxFull, 503),
     (MinorityPartition, 503),
@@ -179,6 +183,8 @@ def status_of(error: NetworkError) -> int:
     """The HTTP status for an error."""
     if isinstance(error, TooMuch):
         return error.status
+    if isinstance(error, HandlerFailed) and error.is_expected:  # the function works, and has said no
+        return HTTPStatus.CONFLICT
     return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 
@@ -188,7 +194,7 @@ def _explained(error: NetworkError) -> Response:
         headers["WWW-Authenticate"] = "Bearer"
     if isinstance(error, TooMuch):
         headers["Retry-After"] = str(error.retry_s)
-    return JSONResponse({"error": type(error).__name__, "text": str(error)}, status, headers)
+    return JSONResponse(msgspec.to_builtins(problem_of(error)), status, headers)
 
 
 async def _explain(request: Request, error: Exception) -> Response:

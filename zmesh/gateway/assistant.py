@@ -13,14 +13,16 @@ import itertools
 import logging
 import reprlib
 import zlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UsageError
-from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest
+from zmesh.gateway.function_tools import as_tools, described_tool, progress_to, result_of, structured, summary_of
+from zmesh.gateway.functions import chosen, function_named, functions_for, is_hidden, with_nearest
+from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult
 from zmesh.gateway.memberships import OFFER, GroupPaused, Memberships
 from zmesh.gateway.nesting import for_json
 from zmesh.gateway.rights import Door, Permit, Rights
@@ -30,8 +32,7 @@ from zmesh.model import AgentMessage, Capability, MessageType, NodeStatus, Overf
 from zmesh.process.tasks import Tasks
 
 if TYPE_CHECKING:  # the tools are described before the library is loaded
-    from zmesh import Agent, AgentNetwork, MissedMessages
-    from zmesh import Progress as Heard
+    from zmesh import Agent, AgentNetwork, FunctionInfo, MissedMessages
 
 FIRST_ID, IDS = 1_000_000_000, 1_000_000_000  # derived from the assistants' names, so that they stay the same
 MOST_WAIT_S: Final = 600.0
@@ -239,10 +240,13 @@ _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
     "float": ({"type": "number", "minimum": 0}, Annotated[float, _FROM_0], "a number from 0"),
     "int": ({"type": "integer"}, Annotated[int, _FROM_0], "a whole number from 0"),
     "int | None": ({"type": "integer", "minimum": 0}, Annotated[int, _FROM_0], "a whole number from 0"),
+    "dict[str, Any] | None": ({"type": "object", "additionalProperties": True}, dict[str, Any], "an object"),
 }
 _WORDS: Final = {
     "to": "an agent's id or capability, as 'who' lists them",
     "text": "what to say",
+    "name": "the name of a function",
+    "arguments": "the function's arguments by name, as 'describe' shows them",
     "timeout_s": f"how long to wait for the answer, in seconds; {MOST_WAIT_S:g} at most",
     "wait_s": f"how long to wait if there is no message yet, in seconds; {MOST_WAIT_S:g} at most",
     "seen": "the number of the last message that you got, or 0: later ones are returned again if they were lost",
@@ -276,16 +280,51 @@ class Assistant:
         self._entered: tuple[Rights, Memberships] | None = None
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
-    def described(self) -> Sequence[dict[str, object]]:
-        """The tools, in the format of ``tools/list``."""
-        return [_described(name, text, run) for name, (text, run) in TOOLS.items()]
+    async def described(self, functions: Sequence[str] = ()) -> Sequence[dict[str, object]]:
+        """The tools, in the format of ``tools/list``. Functions that are tools replace ``describe`` and ``call``."""
+        own = [_described(name, *TOOLS[name]) for name in TOOLS if not functions or name not in ("describe", "call")]
+        if not functions:
+            return own
+        await self.entered()
+        found = {} if self._agent.exception() else await self._function_tools(functions)  # each tool tells the error
+        return [*itertools.starmap(described_tool, found.items()), *own]
 
-    async def run(self, call: ToolRequest) -> str:
-        """Run a tool once the mesh is joined. Returns its result as JSON. Raises ``NetworkError``, ``RpcError``."""
+    async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
+        self._rights.check_valid()
+        return as_tools(await functions_for(self._rights), functions, TOOLS)
+
+    async def run(self, call: ToolRequest) -> ToolResult:
+        """Run a tool once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
         if call.name not in TOOLS:
-            raise RpcError(INVALID_PARAMS, f"there is no tool {call.name!r:.80}; there are {', '.join(TOOLS)}")
+            return await self._run_function(call)
         _, run = TOOLS[call.name]
         arguments = _checked(call.name, run, call.arguments)
+        async with self._permitted(call):
+            result = await run(self, **arguments)
+        told: dict[str, object] = result.fields if isinstance(result, _Told) else {"result": result}
+        if isinstance(result, list) and len(result) > MOST_LISTED:
+            told = {"result": result[:MOST_LISTED], "not_listed": len(result) - MOST_LISTED}
+        told |= self._news()
+        if run is Assistant.who and self._here[0].is_alone:
+            told["note"] = ALONE
+        return ToolResult([_as_text(told)])
+
+    async def _run_function(self, call: ToolRequest) -> ToolResult:
+        """The result is the function's alone. What zmesh has to say is a second text."""
+        found: dict[str, FunctionInfo] = {}
+        if call.functions:
+            async with self._permitted(call):
+                found = await self._function_tools(call.functions)
+                if (info := found.get(call.name)) is not None:
+                    self._rights.check("ask", info.name)
+                    result = await result_of(self._rights, self._here[1], info, call.arguments, call, MOST_WAIT_S)
+                    content, news = structured(info, result), self._news()
+                    return ToolResult([_as_text(content), *([_as_text(news)] if news else [])], content)
+        known = ", ".join([*list(found)[:MOST_LISTED], *TOOLS])
+        raise RpcError(INVALID_PARAMS, f"there is no tool {call.name!r:.80}; there are {known}")
+
+    @contextlib.asynccontextmanager
+    async def _permitted(self, call: ToolRequest) -> AsyncIterator[None]:
         if not self._agent.done():
             call.progress(0.0, "joining the mesh")
         await self.entered()
@@ -293,18 +332,14 @@ class Assistant:
         _call.set(call)
         with Permit(self._rights), self._here[0].continue_trace(call.trace_headers):
             self._rights.check_valid()
-            result = await run(self, **arguments)
+            yield
             self._rights.check_valid()
-        told: dict[str, object] = result.fields if isinstance(result, _Told) else {"result": result}
-        if isinstance(result, list) and len(result) > MOST_LISTED:
-            told = {"result": result[:MOST_LISTED], "not_listed": len(result) - MOST_LISTED}
-        if self.inbox.unread:
-            told["unread_messages"] = self.inbox.unread
+
+    def _news(self) -> dict[str, object]:
+        told: dict[str, object] = {"unread_messages": self.inbox.unread} if self.inbox.unread else {}
         if paused := list(filter(None, self._memberships.paused.values())):
             told["paused"] = paused
-        if run is Assistant.who and self._here[0].is_alone:
-            told["note"] = ALONE
-        return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
+        return told
 
     def _report(self, incident: Incident) -> None:
         if self._entered is None:
@@ -395,9 +430,9 @@ class Assistant:
         found = destination(to)
         if isinstance(found, int):
             self._rights.check("send to", found)
-        else:
-            self._rights.check("ask", to)
-        return found
+            return found
+        self._rights.check("ask", to)
+        return chosen(self._rights.network, to)
 
     @tool
     async def who(self) -> object:
@@ -406,24 +441,36 @@ class Assistant:
         await network.wait_for_news()
         nodes = {node.node_id: node for node in network.registry.nodes()}
         return [
-            {"id": agent.agent_id, "can": list(agent.capabilities), "on": agent.node_id, **dict(agent.metadata)}
+            {"id": agent.agent_id, "can": list(agent.capabilities), "on": agent.node_id}
+            | ({"says_of_itself": dict(agent.metadata)} if agent.metadata else {})
             | ({"you": True} if agent.agent_id == own.agent_id and agent.node_id == network.node_id else {})
             for agent in network.registry.agents()
-            if nodes[agent.node_id].status is NodeStatus.ACTIVE
+            if nodes[agent.node_id].status is NodeStatus.ACTIVE and not is_hidden(self._rights, agent)
         ]
+
+    @tool
+    async def describe(self, name: str = "") -> object:
+        """List the typed functions of the mesh. With a name, show the JSON schemas of its arguments and its result."""
+        if name:
+            return await function_named(self._rights, name)
+        return [summary_of(info) for info in await functions_for(self._rights)]
+
+    @tool
+    async def call(
+        self, name: str, arguments: dict[str, Any] | None = None, timeout_s: float = DEFAULT_TIMEOUT_S
+    ) -> object:
+        """Call a function that 'describe' lists, and wait for its result. Of a stream you get the list of its items."""
+        info, limit_s = await function_named(self._rights, name), min(timeout_s, MOST_WAIT_S)
+        result = await result_of(self._rights, self._here[1], info, arguments or {}, _call.get(), limit_s)
+        return _Told({"result": result})
 
     @tool
     async def ask(self, to: str, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
         """Ask an agent, and wait for its answer."""
         _, own = self._here
-        tell, steps = _call.get().progress, itertools.count(1)
-
-        def hear(progress: Heard) -> None:
-            tell(next(steps), progress.text or f"{progress.fraction or 0:.0%}")
-
-        answer = await own.request(
-            self._destination(to), text.encode(), timeout_s=min(timeout_s, MOST_WAIT_S), on_progress=hear
-        )
+        found, hear = self._destination(to), progress_to(_call.get(), itertools.count(1))
+        with with_nearest(self._rights, found):
+            answer = await own.request(found, text.encode(), timeout_s=min(timeout_s, MOST_WAIT_S), on_progress=hear)
         return answer.payload.decode(errors="backslashreplace")
 
     @tool
@@ -439,7 +486,8 @@ class Assistant:
                 f"no agent has the capability {to!r} now: 'who' lists those that are there. "
                 "To reach one that is away, send to its id"
             )
-        receipt = await own.send(destination, text.encode(), durable=True)
+        with with_nearest(self._rights, destination):
+            receipt = await own.send(destination, text.encode(), durable=True)
         on_its_way = f"kept, and on its way as {receipt.message_id}"
         if isinstance(destination, Capability):
             return on_its_way
@@ -513,6 +561,10 @@ def group_to_hear(group: str) -> str:
     return checked_group(group)
 
 
+def _as_text(told: object) -> str:
+    return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
+
+
 def _readable(value: object) -> object:
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else for_json(value)
 
@@ -537,7 +589,8 @@ def _described(name: str, text: str, run: Run) -> dict[str, object]:
 def _checked(name: str, run: Run, given: dict[str, Any]) -> dict[str, Any]:
     """Validate and convert a tool's arguments. Raises ``UsageError`` for missing and unknown ones.
 
-    Assistants also write numbers as text, ids as numbers, and null for omitted arguments. This is accepted.
+    Assistants also write numbers as text, ids as numbers, objects as JSON in a text, and null for omitted arguments.
+    This is accepted.
     """
     parameters = _parameters(run)
     arguments = {key: value for key, value in given.items() if value is not None or key not in parameters}
@@ -554,6 +607,8 @@ def _converted(name: str, parameter: inspect.Parameter, value: object) -> object
         return str(value)
     _, kind, wanted = _KINDS[parameter.annotation]
     try:
+        if parameter.name == "arguments" and isinstance(value, str):
+            return msgspec.json.decode(value, type=kind)
         return msgspec.convert(value, kind, strict=False)
-    except msgspec.ValidationError:
+    except (msgspec.DecodeError, msgspec.ValidationError, RecursionError):
         raise UsageError(f"{parameter.name!r} of {name} is {wanted}, not {reprlib.repr(value)}") from None

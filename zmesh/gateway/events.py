@@ -14,12 +14,14 @@ from starlette.types import Receive, Scope, Send
 
 from zmesh import NetworkError
 from zmesh.gateway.access import caller_of, gateway_of, permit_of
+from zmesh.gateway.functions import problem_of
 
 T = TypeVar("T")
 Events = AsyncGenerator[tuple[str, object], None]  # names, and data for JSON
 
 SILENCE_S: Final = 10.0  # then a comment is sent, which keeps proxies connected and detects a lost caller
 FIRST_S: Final = 1.0  # errors within this time still get their own HTTP status
+EVENTS, LINES = "text/event-stream", "application/jsonl"
 
 
 async def while_wanted(request: Request, work: Awaitable[T]) -> T:
@@ -52,9 +54,9 @@ async def _until_gone(request: Request) -> None:
 class EventResponse(StreamingResponse):
     """Sends events while the caller is connected. ``end`` is called in any case, even if no event was asked for."""
 
-    def __init__(self, parts: AsyncGenerator[bytes], end: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, parts: AsyncGenerator[bytes], end: Callable[[], Awaitable[None]], form: str = EVENTS) -> None:
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # for nginx, which would buffer the events
-        super().__init__(parts, media_type="text/event-stream", headers=headers)
+        super().__init__(parts, media_type=form, headers=headers)
         self._parts, self._end = parts, end
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -79,7 +81,23 @@ async def streamed(request: Request, events: Events) -> Response:
     except BaseException:
         await source.end()
         raise
-    return EventResponse(_written(request, source), source.end)
+    return EventResponse(_in_events(_followed(request, source)), source.end)
+
+
+async def streamed_lines(request: Request, events: Events) -> Response:
+    """Like ``streamed``, but only the data of each event, as JSON Lines. An error before the first one is raised.
+
+    A later error is the last line. Then the connection is cut, because an item could look like that line.
+    """
+    source = _Source(events)
+    try:
+        await while_wanted(request, asyncio.wait({source.following}))
+        if not isinstance(source.following.exception(), StopAsyncIteration):
+            source.following.result()
+    except BaseException:
+        await source.end()
+        raise
+    return EventResponse(_in_lines(_followed(request, source)), source.end, LINES)
 
 
 class _Source:
@@ -98,7 +116,8 @@ class _Source:
         await self._events.aclose()
 
 
-async def _written(request: Request, source: _Source) -> AsyncGenerator[bytes]:
+async def _followed(request: Request, source: _Source) -> Events:
+    """The events, and then ``end`` or ``error`` unless the gateway closes. Those without a name are comments."""
     caller, permit, gateway = caller_of(request), permit_of(request), gateway_of(request)
     lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -110,7 +129,7 @@ async def _written(request: Request, source: _Source) -> AsyncGenerator[bytes]:
     stop = caller.listen(end_if_lost)
     try:
         end_if_lost()
-        yield b": zmesh\n\n"
+        yield "", " zmesh"
         while request.method != "HEAD":  # a HEAD response has no content, and the connection waits for its end
             waiting: set[asyncio.Future[Any]] = {source.following, gateway.closing, lost}
             done, _ = await asyncio.wait(waiting, timeout=SILENCE_S, return_when=asyncio.FIRST_COMPLETED)
@@ -120,23 +139,49 @@ async def _written(request: Request, source: _Source) -> AsyncGenerator[bytes]:
             if gateway.closing in done:
                 break
             if not done:
-                yield b":\n\n"
+                yield "", ""
                 continue
             try:
                 name, data = source.following.result()
             except StopAsyncIteration:
-                yield _event("end", {})
+                yield "end", {}
                 break
-            yield _event(name, data)
+            yield name, data
             if permit.loss is None:
                 source.advance()
     except NetworkError as error:
         caller.note(error)
-        yield _event("error", {"error": type(error).__name__, "text": str(error)})
+        yield "error", problem_of(error)
     finally:
         stop()
     await source.end()  # before the caller sees the end of the response
 
 
-def _event(name: str, data: object) -> bytes:
-    return b"event: %b\ndata: %b\n\n" % (name.encode(), msgspec.json.encode(data))  # JSON has no line ends
+async def _in_events(events: Events) -> AsyncGenerator[bytes]:
+    async with contextlib.aclosing(events):
+        async for name, data in events:
+            yield event(name, data) if name else f":{data}\n\n".encode()
+
+
+async def _in_lines(events: Events) -> AsyncGenerator[bytes]:
+    name = ""
+    async with contextlib.aclosing(events):
+        async for name, data in events:
+            if name not in ("", "end"):
+                yield _line(data)
+    if name != "end":
+        raise ClientDisconnect  # ``EventResponse`` then leaves the response unfinished
+
+
+def event(name: str, data: object) -> bytes:
+    """One server-sent event."""
+    return b"event: %b\ndata: %b\n" % (name.encode(), _line(data))
+
+
+def _line(data: object) -> bytes:
+    """JSON in one line, also for clients that end lines where Python's ``splitlines`` does."""
+    line = msgspec.json.encode(data)
+    if not line.isascii():
+        for end in "\x85\u2028\u2029":
+            line = line.replace(end.encode(), b"\\u%04x" % ord(end))
+    return line + b"\n"

@@ -7,8 +7,9 @@ It supports the current version, and earlier ones that begin with ``initialize``
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from codecs import BOM_UTF8
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from math import inf
 from typing import Any, Final, Protocol
 
@@ -29,6 +30,10 @@ VERSION: Final = "io.modelcontextprotocol/protocolVersion"
 CAPABILITIES: Final = "io.modelcontextprotocol/clientCapabilities"
 TRACE_FIELDS: Final = ("traceparent", "tracestate", "baggage")  # of ``_meta``
 SERVER: Final = "io.modelcontextprotocol/serverInfo"
+SUBSCRIPTION: Final = "io.modelcontextprotocol/subscriptionId"
+LISTEN: Final = "subscriptions/listen"
+LIST_CHANGED: Final[dict[str, object]] = {"jsonrpc": "2.0", "method": "notifications/tools/list_changed"}
+LOOK_AGAIN_S: Final = 1.0  # at the tools of a client that wants to hear of changes; its rights can change them too
 ABOUT: Final = {"name": "zmesh", "version": __version__}
 INSTRUCTIONS: Final = (
     "You are an agent of a mesh, with other agents: programs, services and assistants on several machines. See who is "
@@ -52,6 +57,14 @@ class ToolRequest(msgspec.Struct, frozen=True, eq=False):
     progress: Progress
     trace_headers: dict[str, str]
     began: float  # by the loop's clock; minus infinity in a batch, whose answers wait for each other
+    functions: Sequence[str] = ()  # the names and patterns of those that this client has as tools
+
+
+class ToolResult(msgspec.Struct, frozen=True):
+    """What a tool gives to the assistant."""
+
+    texts: list[str]
+    structured: object = None  # of a tool with an ``outputSchema``
 
 
 class Toolbox(Protocol):
@@ -59,11 +72,11 @@ class Toolbox(Protocol):
 
     tasks: Tasks
 
-    def described(self) -> Sequence[dict[str, object]]:
-        """The tools, in the format of ``tools/list``."""
+    async def described(self, functions: Sequence[str]) -> Sequence[dict[str, object]]:
+        """The tools, with the functions that match, in the format of ``tools/list``. Raises ``NetworkError``."""
 
-    async def run(self, call: ToolRequest) -> str:
-        """Run a tool. Returns the text for the assistant. Raises ``NetworkError``, ``RpcError``."""
+    async def run(self, call: ToolRequest) -> ToolResult:
+        """Run a tool. Raises ``NetworkError``, ``RpcError``."""
 
 
 class RpcError(Exception):
@@ -164,11 +177,18 @@ def check(message: Message, version: str = "") -> bool:
     return True
 
 
-async def respond(toolbox: Toolbox, message: Message, notify: Notify, version: str = "") -> dict[str, object]:
-    """Serve a request, and return its response. ``notify`` gets the notifications before it."""
+async def respond(
+    toolbox: Toolbox, message: Message, notify: Notify, version: str = "", functions: Sequence[str] = ()
+) -> dict[str, object]:
+    """Serve a request, and return its response. ``notify`` gets the notifications before it.
+
+    ``functions`` has the names and patterns of the functions that this client has as tools.
+    """
     try:
         is_current = check(message, version)
-        result = await _result(toolbox, message, notify, is_current=is_current)
+        result = await _result(toolbox, message, notify, functions, is_current=is_current)
+    except NetworkError as error:
+        return RpcError(INTERNAL_ERROR, str(error)).response(message["id"])
     except RpcError as error:
         return error.response(message["id"])
     except (Exception, asyncio.CancelledError) as error:
@@ -177,13 +197,15 @@ async def respond(toolbox: Toolbox, message: Message, notify: Notify, version: s
         toolbox.tasks.failed("a request of an assistant", error)
         return RpcError(INTERNAL_ERROR, f"{type(error).__name__}: the server's log has more").response(message["id"])
     if is_current:
-        result = {"resultType": "complete", **result, "_meta": {SERVER: ABOUT}}
+        result = {"resultType": "complete", **result, "_meta": {**_object_in(result, "_meta"), SERVER: ABOUT}}
     return {"jsonrpc": "2.0", "id": message["id"], "result": result}
 
 
-async def _result(toolbox: Toolbox, message: Message, notify: Notify, *, is_current: bool) -> dict[str, object]:
+async def _result(
+    toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str], *, is_current: bool
+) -> dict[str, object]:
     method = message["method"]
-    able = {"capabilities": {"tools": {}}, "instructions": INSTRUCTIONS}
+    able = {"capabilities": {"tools": {"listChanged": True} if functions else {}}, "instructions": INSTRUCTIONS}
     lasting = {"ttlMs": 0, "cacheScope": "private"}
     if method == "server/discover":
         return {"resultType": "complete", "supportedVersions": SUPPORTED, **able, **lasting, "_meta": {SERVER: ABOUT}}
@@ -194,13 +216,38 @@ async def _result(toolbox: Toolbox, message: Message, notify: Notify, *, is_curr
     if method == "ping":
         return {}
     if method == "tools/list":
-        return {"tools": list(toolbox.described()), **(lasting if is_current else {})}
+        return {"tools": list(await toolbox.described(functions)), **(lasting if is_current else {})}
     if method == "tools/call":
-        return await _call(toolbox, message, notify)
+        return await _call(toolbox, message, notify, functions)
+    if method == LISTEN and is_current and functions:
+        return await _listen(toolbox, message, notify, functions)
     raise RpcError(UNKNOWN_METHOD, f"there is no method {method!r:.80} here")
 
 
-async def _call(toolbox: Toolbox, message: Message, notify: Notify) -> dict[str, object]:
+async def changes(toolbox: Toolbox, functions: Sequence[str]) -> AsyncGenerator[dict[str, object]]:
+    """Yield a notification whenever the tools have changed. It ends when the mesh or the token is gone."""
+    with contextlib.suppress(NetworkError):
+        before = await toolbox.described(functions)
+        while True:
+            await asyncio.sleep(LOOK_AGAIN_S)
+            if (now := await toolbox.described(functions)) != before:
+                before = now
+                yield LIST_CHANGED
+
+
+async def _listen(toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str]) -> dict[str, object]:
+    """In the current version, a client hears of changes for as long as this request is open."""
+    tagged: dict[str, object] = {"_meta": {SUBSCRIPTION: message["id"]}}
+    is_wanted = _object_in(message["params"], "notifications").get("toolsListChanged") is True
+    granted = {"notifications": {"toolsListChanged": True} if is_wanted else {}}
+    notify({"jsonrpc": "2.0", "method": "notifications/subscriptions/acknowledged", "params": tagged | granted})
+    async for change in changes(toolbox, functions):
+        if is_wanted:
+            notify(change | {"params": tagged})
+    return tagged
+
+
+async def _call(toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str]) -> dict[str, object]:
     """Run a tool, and return its text. Its error is returned as text too, so that the assistant can react to it."""
     params, meta = message["params"], meta_of(message)
     token = _id_in(meta, "progressToken")
@@ -216,7 +263,8 @@ async def _call(toolbox: Toolbox, message: Message, notify: Notify) -> dict[str,
     headers = {field: meta[field] for field in TRACE_FIELDS if isinstance(meta.get(field), str)}
     began = -inf if message.get("is_batched") else asyncio.get_running_loop().time()
     try:
-        text, has_failed = await toolbox.run(ToolRequest(name, arguments, message, report, headers, began)), False
+        result = await toolbox.run(ToolRequest(name, arguments, message, report, headers, began, functions))
     except NetworkError as error:
-        text, has_failed = str(error), True
-    return {"content": [{"type": "text", "text": text}], "isError": has_failed}
+        return {"content": [{"type": "text", "text": str(error)}], "isError": True}
+    told = {"content": [{"type": "text", "text": text} for text in result.texts], "isError": False}
+    return told if result.structured is None else told | {"structuredContent": result.structured}

@@ -12,10 +12,9 @@ import base64
 import binascii
 import contextlib
 import secrets
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from typing import Final
 
-import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -23,9 +22,11 @@ from starlette.routing import Route
 from zmesh import Agent, NetworkError
 from zmesh.gateway.access import Gateway, caller_of, gateway_of
 from zmesh.gateway.assistant import Assistant
-from zmesh.gateway.events import SILENCE_S, EventResponse, while_wanted
+from zmesh.gateway.events import EVENTS, SILENCE_S, EventResponse, Events, event, streamed, while_wanted
+from zmesh.gateway.function_tools import patterns_in
 from zmesh.gateway.mcp import (
     CURRENT,
+    LISTEN,
     UNKNOWN_METHOD,
     VERSION,
     WITH_BATCHES,
@@ -33,6 +34,7 @@ from zmesh.gateway.mcp import (
     Message,
     Received,
     RpcError,
+    changes,
     check,
     meta_of,
     read,
@@ -92,7 +94,8 @@ class Assistants:
 class Answers:
     """The requests of one POST while they are served, with their notifications and responses."""
 
-    def __init__(self, assistant: Assistant, received: Received, version: str) -> None:
+    def __init__(self, assistant: Assistant, received: Received, version: str, functions: Sequence[str]) -> None:
+        self._functions = functions
         self._assistant, self._version, self._requests = assistant, version, received.requests
         self._told: asyncio.Queue[dict[str, object] | None] = asyncio.Queue()  # None: a request has ended
         for error in received.errors:
@@ -104,7 +107,8 @@ class Answers:
         self._have_arrived = False
 
     async def _serve(self, message: Message) -> None:
-        self._told.put_nowait(await respond(self._assistant, message, self._told.put_nowait, self._version))
+        tell = self._told.put_nowait
+        tell(await respond(self._assistant, message, tell, self._version, self._functions))
 
     async def events(self) -> AsyncGenerator[bytes, None]:
         """Yield the notifications and the responses. A request that was cancelled has no response."""
@@ -119,7 +123,7 @@ class Answers:
             if told is None:
                 self._left -= 1
                 continue
-            yield b"event: message\ndata: %b\n\n" % msgspec.json.encode(told)
+            yield event("message", told)
             if told.get("id") in unanswered:
                 unanswered.remove(told["id"])
             self._have_arrived = not unanswered
@@ -168,20 +172,62 @@ async def receive(request: Request) -> Response:
         return answer(received.errors, 400) if received.errors else Response(status_code=202)
     for _ in received.requests[1:]:
         gateway_of(request).load.count(caller.name)
-    answers = Answers(await assistants.of(caller, request.query_params.getlist("group")), received, version)
+    functions = _functions_of(request)
+    answers = Answers(await assistants.of(caller, request.query_params.getlist("group")), received, version, functions)
     for message, task in zip(received.requests, answers.tasks, strict=True):
         assistants.note((caller.name, session, message["id"]), task)
     methods = [message["method"] for message in received.requests]
-    if "tools/call" in methods and "text/event-stream" in request.headers.get("accept", ""):
+    if functions and version == CURRENT and LISTEN in methods:
+        _cancel_when_closing(gateway_of(request), answers.tasks[0])
+        return EventResponse(answers.events(), answers.close)
+    return await _delivered(request, answers, methods, version, is_batch=received.is_batch)
+
+
+async def _delivered(
+    request: Request, answers: Answers, methods: list[str], version: str, *, is_batch: bool
+) -> Response:
+    if "tools/call" in methods and EVENTS in request.headers.get("accept", ""):
         return EventResponse(answers.events(), answers.close)
     try:
         responses = await while_wanted(request, answers.responses())
     finally:
         await answers.close()
-    made = _answer(responses, version, is_batch=received.is_batch)
+    made = _answer(responses, version, is_batch=is_batch)
     if "initialize" in methods:
         made.headers[SESSION] = secrets.token_hex(16)
     return made
+
+
+def _functions_of(request: Request) -> list[str]:
+    """The names and patterns of the functions that the client wants as tools. Raises ``UsageError``."""
+    given = request.query_params.getlist("functions")
+    return patterns_in(",".join(given)) if given else []
+
+
+def _cancel_when_closing(gateway: Gateway, task: asyncio.Task[None]) -> None:
+    def cancel(_: object) -> None:
+        task.cancel()
+
+    gateway.closing.add_done_callback(cancel)
+    task.add_done_callback(lambda _: gateway.closing.remove_done_callback(cancel))
+
+
+async def notify(request: Request) -> Response:
+    """Tell a client of an earlier version when its tools change. Only functions can, so others get no such stream."""
+    functions = _functions_of(request)
+    if not functions or request.headers.get("mcp-protocol-version") == CURRENT:
+        refusal = answer(
+            {"error": "MethodNotAllowed", "text": f"{request.url.path} takes POST, not {request.method}"}, 405
+        )
+        refusal.headers["Allow"] = "POST"
+        return refusal
+    assistant = await _assistants_of(request).of(caller_of(request), [])
+
+    async def notifications() -> Events:
+        async for change in changes(assistant, functions):
+            yield "message", change
+
+    return await streamed(request, notifications())
 
 
 def _answer(responses: list[dict[str, object]], version: str, *, is_batch: bool) -> Response:
@@ -220,5 +266,5 @@ async def no_login_page(_: Request) -> Response:
     return Response(status_code=404)
 
 
-routes: Final = [Route("/mcp", receive, methods=["POST"])]
+routes: Final = [Route("/mcp", receive, methods=["POST"]), Route("/mcp", notify, methods=["GET"])]
 open_routes: Final = [Route("/.well-known/{rest:path}", no_login_page)]

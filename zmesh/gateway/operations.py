@@ -15,6 +15,7 @@ from starlette.routing import Route
 
 from zmesh import UsageError
 from zmesh.config import nearest
+from zmesh.gateway.functions import Problem
 from zmesh.version import __version__
 
 Handler = Callable[[Request, Any], Awaitable[Response]]
@@ -61,13 +62,6 @@ def _wanted(schema: Mapping[str, Any], components: Mapping[str, Any]) -> str:
             *(f"{word} {schema[limit]:g}" for limit, word in limits.items() if limit in schema),
         ]
     )
-
-
-class Problem(msgspec.Struct, frozen=True):
-    """An error. Every response with a status from 400 on has one."""
-
-    error: str  # the name of the exception, such as UnknownAgent
-    text: str  # a sentence
 
 
 class Payload(msgspec.Struct, frozen=True):
@@ -120,7 +114,7 @@ _PAYLOAD: Final = {**_BYTES, "text/plain": {"schema": {"type": "string"}}, "appl
 _COMPONENTS: Final = "#/components/schemas/{name}"
 
 
-def description(operations: Iterable[Operation]) -> dict[str, object]:
+def description(operations: Iterable[Operation]) -> dict[str, Any]:
     """Describe the operations in OpenAPI 3.1."""
     operations = list(operations)
     types = dict.fromkeys([Problem, *(each.terms for each in operations)])

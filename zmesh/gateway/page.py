@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import FileResponse, Response
 from starlette.routing import Route
@@ -22,6 +23,7 @@ from zmesh import (
 )
 from zmesh.gateway.access import caller_of, gateway_of
 from zmesh.gateway.events import Events, streamed
+from zmesh.gateway.functions import is_hidden
 from zmesh.gateway.live import LiveMesh
 from zmesh.gateway.operations import Terms, operation
 from zmesh.gateway.rest import NoTerms, answer
@@ -30,7 +32,7 @@ from zmesh.security import Act, AuditEntry, Keystore
 # -- the page ----------------------------------------------------------------------------------------------------------
 
 STATIC: Final = Path(__file__).parent / "static"
-PAGE: Final = ("page.js", "page.css", "icon.svg")
+PAGE: Final = ("page.js", "elements.js", "functions.js", "fields.js", "page.css", "icon.svg")
 FOR_OTHERS: Final = ("grafana.json", "alerts.yml")  # a dashboard for Grafana, and alerts for Prometheus
 FILES: Final[Mapping[str, str]] = {"/": "page.html"} | {f"/{name}": name for name in (*PAGE, *FOR_OTHERS)}
 # Nothing is loaded from other sites, and no text can become a script or a style.
@@ -69,7 +71,9 @@ async def live(request: Request, _: NoTerms) -> Response:
     caller = caller_of(request)
 
     async def views() -> Events:
-        async for view in gateway_of(request).observer.views():
+        async for whole in gateway_of(request).observer.views():
+            shown = [agent for agent in whole.agents if not is_hidden(caller, agent.info)]
+            view = replace(whole, agents=shown, agent_count=whole.agent_count - len(whole.agents) + len(shown))
             yield "mesh", view if caller.may(Act.ADMINISTER, "the mesh") else view.without_details()
 
     return await streamed(request, views())

@@ -197,7 +197,7 @@ class ToAgentOp(_FromClient):
     to: str | int  # an agent's id, or a capability
     text: str | None = None
     data: bytes | None = None
-    choice: Choice = Choice.ROUND_ROBIN
+    choice: Choice | None = None  # by default round robin, and for a function whoever is free
     key: str = ""
     priority: MessagePriority = MessagePriority.NORMAL
 

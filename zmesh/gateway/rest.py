@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
+from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any, Final, Literal
 
@@ -15,24 +16,39 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmesh import (
+    Agent,
     AgentMessage,
     AgentNode,
     Capability,
     Choice,
+    FunctionInfo,
     MessagePriority,
     MessageTooLarge,
     MissedMessages,
     NetworkError,
     NodeInfo,
+    Progress,
     RegistryEvent,
     RequestOptions,
     UsageError,
 )
+from zmesh.functions.encoding import is_json
 from zmesh.gateway.access import NoSuchKey, caller_of, gateway_of
-from zmesh.gateway.events import Events, streamed, while_wanted
+from zmesh.gateway.events import EVENTS, Events, streamed, streamed_lines, while_wanted
+from zmesh.gateway.function_api import add_functions
+from zmesh.gateway.functions import (
+    chosen,
+    function_at,
+    functions_for,
+    is_hidden,
+    values_of,
+    with_nearest,
+    with_progress,
+)
 from zmesh.gateway.limits import MIB, Body
 from zmesh.gateway.nesting import for_json
 from zmesh.gateway.operations import OPERATIONS, Payload, Terms, description, operation
+from zmesh.gateway.rights import NotLetIn
 from zmesh.gateway.state import STRONG, OutsiderState
 from zmesh.model import destination, payload_fields
 from zmesh.security import Act
@@ -120,7 +136,14 @@ async def nodes(request: Request, _: NoTerms) -> Response:
 @operation("GET", "/v1/agents", AgentsTerms, list[AgentNode])
 async def agents(request: Request, terms: AgentsTerms) -> Response:
     """The agents of the mesh."""
-    return answer(gateway_of(request).network.registry.agents(capability=terms.capability))
+    found = gateway_of(request).network.registry.agents(capability=terms.capability)
+    return answer([agent for agent in found if not is_hidden(caller_of(request), agent)])
+
+
+@operation("GET", "/v1/functions", NoTerms, list[FunctionInfo])
+async def functions(request: Request, _: NoTerms) -> Response:
+    """The functions that you may call, with the JSON schemas of their arguments and results."""
+    return answer(await functions_for(caller_of(request)))
 
 
 @operation("GET", "/v1/events", NoTerms, {"change": Change})
@@ -129,7 +152,8 @@ async def events(request: Request, _: NoTerms) -> Response:
 
     async def changes() -> Events:
         async for event in gateway_of(request).network.registry.watch():
-            yield "change", _change(event)
+            if not is_hidden(caller_of(request), event.agent):
+                yield "change", _change(event)
 
     return await streamed(request, changes())
 
@@ -190,22 +214,58 @@ def destination_of(request: Request, terms: ChoiceTerms) -> int | Capability:
         caller_of(request).check(Act.SEND, to)
         return to
     caller_of(request).check(Act.ASK, to.name)
-    return Capability(to.name, terms.choice, terms.key)
+    choice = terms.choice if "choice" in request.query_params else None
+    return chosen(gateway_of(request).network, to.name, choice, terms.key)
 
 
 @operation("POST", "/v1/request/{to:path}", RequestTerms, Payload, has_body=True)
 async def request(request: Request, terms: RequestTerms) -> Response:
     """Send a request to an agent, and return its answer.
 
-    ``to`` is the id of an agent, or a capability. If you disconnect, the handler is cancelled.
+    ``to`` is the id of an agent, a capability, or the name of a function. If you disconnect, the handler is cancelled.
     """
     to, payload = destination_of(request, terms), await body_of(request)
-    gateway = gateway_of(request)
-    agent = await gateway.agent_of(caller_of(request))
-    timeout_s = terms.timeout_s or gateway.network.config.request_timeout_s
+    network, caller = gateway_of(request).network, caller_of(request)
+    agent, name = await gateway_of(request).agent_of(caller), function_at(network, to)
+    if name is not None and is_json(payload):
+        wants_events = EVENTS in request.headers.get("accept", "")
+        for info in await network.functions(name):
+            if info.stream or wants_events:
+                events = _call(request, agent, to, info, payload, terms)
+                return await (streamed if wants_events else streamed_lines)(request, events)
+    timeout_s = terms.timeout_s or network.config.request_timeout_s
     options: RequestOptions = {"idempotent": True} if terms.idempotent else {}
-    reply = await while_wanted(request, agent.request(to, payload, timeout_s=timeout_s, **options))
-    return payload_answer(request, reply.payload, {"Zmesh-Agent": str(reply.from_agent)})
+    with with_nearest(caller, to):
+        reply = await while_wanted(request, agent.request(to, payload, timeout_s=timeout_s, **options))
+    headers = {"Zmesh-Agent": str(reply.from_agent)}
+    if name is not None:
+        headers["Content-Type"] = "application/json" if is_json(payload) else "application/vnd.msgpack"
+    return payload_answer(request, reply.payload, headers)
+
+
+async def _call(
+    request: Request, agent: Agent, to: int | Capability, info: FunctionInfo, arguments: bytes, terms: RequestTerms
+) -> Events:
+    """A function's call as events. Without ``timeout_s`` it lasts as long as the function shows signs of work."""
+    idle_s = None if terms.timeout_s else gateway_of(request).network.config.request_timeout_s
+    call = partial(
+        values_of,
+        agent,
+        to,
+        info,
+        arguments,
+        timeout_s=terms.timeout_s,
+        idle_timeout_s=idle_s,
+        idempotent=terms.idempotent,
+    )
+    has_progress = EVENTS in request.headers.get("accept", "")
+    with with_nearest(caller_of(request), to):
+        async with contextlib.aclosing(with_progress(call) if has_progress else call()) as values:
+            async for value in values:
+                if isinstance(value, Progress):
+                    yield "progress", msgspec.structs.asdict(value)
+                else:
+                    yield "item" if info.stream else "result", value
 
 
 @operation("POST", "/v1/stream/{to:path}", StreamTerms, {"item": Item}, has_body=True)
@@ -215,15 +275,16 @@ async def stream(request: Request, terms: StreamTerms) -> Response:
     agent = await gateway_of(request).agent_of(caller_of(request))
 
     async def items() -> Events:
-        async with agent.stream(
-            to,
-            payload,
-            timeout_s=terms.timeout_s,
-            idle_timeout_s=terms.idle_timeout_s,
-            idempotent=terms.idempotent,
-        ) as found:
-            async for item in found:
-                yield "item", payload_fields(item)
+        with with_nearest(caller_of(request), to):
+            async with agent.stream(
+                to,
+                payload,
+                timeout_s=terms.timeout_s,
+                idle_timeout_s=terms.idle_timeout_s,
+                idempotent=terms.idempotent,
+            ) as found:
+                async for item in found:
+                    yield "item", payload_fields(item)
 
     return await streamed(request, items())
 
@@ -234,7 +295,8 @@ async def send(request: Request, terms: SendTerms) -> Response:
     to, payload = destination_of(request, terms), await body_of(request)
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[terms.priority.upper()]
-    receipt = await agent.send(to, payload, priority=priority, ttl_ms=terms.ttl_ms, durable=terms.durable)
+    with with_nearest(caller_of(request), to):
+        receipt = await agent.send(to, payload, priority=priority, ttl_ms=terms.ttl_ms, durable=terms.durable)
     if terms.until == "delivered":
         await while_wanted(request, receipt.delivered(terms.timeout_s))
     elif terms.until == "handled":
@@ -492,7 +554,17 @@ async def _strong_changes(shared: OutsiderState, key: str) -> Events:
 
 
 async def openapi(request: Request) -> Response:
-    return answer({**description(OPERATIONS), "servers": [{"url": request.scope.get("root_path") or "/"}]})
+    """It needs no token. With a valid one, it also has the functions that the token may ask."""
+    gateway = gateway_of(request)
+    described = {**description(OPERATIONS), "servers": [{"url": request.scope.get("root_path") or "/"}]}
+    described["info"]["description"] = "Get this document with a valid token, and it has each function of the mesh too."
+    if request.headers.get("authorization", "").partition(" ")[2].strip() and gateway.network.is_joined:
+        with contextlib.suppress(NotLetIn):
+            caller = gateway.authenticate(request)
+            gateway.load.count(caller.name)
+            add_functions(described, await functions_for(caller))
+            del described["info"]["description"]
+    return answer(described)
 
 
 async def health(request: Request) -> Response:

@@ -43,6 +43,7 @@ from zmesh.gateway.flow import (
     StreamWindow,
     content_of,
 )
+from zmesh.gateway.functions import chosen, explained, is_hidden, problem_of
 from zmesh.gateway.memberships import GroupPaused, Memberships
 from zmesh.gateway.nesting import for_json, outline
 from zmesh.gateway.protocol import Codec, Line, check_content, check_size
@@ -56,6 +57,7 @@ T = TypeVar("T")
 
 MOST_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
 UNACKNOWLEDGED: Final = 64  # the other side must acknowledge at least after so many ops
+KEYED: Final = "keyed"  # in metadata: policies take its value for a capability of the agent
 MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one client may have open
 
 
@@ -100,7 +102,8 @@ class Session:
         """Create the client's own agent, which receives messages. Raises ``NetworkError``."""
         if self._agent is not None:
             return self._agent
-        for capability in capabilities:
+        claimed = [metadata[KEYED]] if metadata and KEYED in metadata else []
+        for capability in (*capabilities, *claimed):
             self.caller.decide(Act.OFFER, capability)
         agent = await self._network.register_agent(
             capabilities=capabilities, metadata={**(metadata or {}), "token": self.caller.name}, handler=self._handle
@@ -262,7 +265,9 @@ class Session:
             with Permit(self.caller, needs_token=not is_watch):  # a watch waits with the session for a new token
                 reply = await perform(self, request)
         except NetworkError as error:
-            reply = op.ErrorOp(type(error).__name__, str(error), number)
+            is_named = isinstance(request, op.ToAgentOp) and isinstance(request.to, str) and not request.to.isdigit()
+            problem = problem_of(explained(self.caller, request.to, error) if is_named else error)
+            reply = op.ErrorOp(problem.error, problem.text, number)
         except (Exception, asyncio.CancelledError) as error:
             if is_cancelled():
                 raise
@@ -362,7 +367,7 @@ class Session:
             self.caller.check(Act.SEND, to)
             return to
         self.caller.check(Act.ASK, to.name)
-        return Capability(to.name, request.choice, request.key)
+        return chosen(self._network, to.name, request.choice, request.key)
 
     async def _send(self, request: op.SendOp) -> Reply:
         to = self._destination(request)
@@ -505,6 +510,8 @@ class Session:
         async with _closing(self._network.registry.watch()) as events:
             async for event in events:
                 await self.buffer.room()
+                if is_hidden(self.caller, event.agent):
+                    continue
                 agent = None if event.agent is None else op.agent_row(event.agent)
                 self._tell(op.ChangeOp(request.id, event.kind, op.node_row(event.node), agent, event.reason))
         return op.EndOp(request.id)

@@ -1,33 +1,15 @@
 // The live page. It asks the gateway that serves it, with the token of whoever looks.
 //
 // Names, messages and values may come from anybody in the mesh. They reach the document as text alone, through
-// `textContent` and attributes, and the Content-Security-Policy allows no other scripts than this one.
+// `textContent` and attributes, and the Content-Security-Policy allows no other scripts than the gateway's.
 
-const $ = (id) => document.getElementById(id);
-const SVG = "http://www.w3.org/2000/svg";
+import { $, element, indented, set, write } from "./elements.js";
+import { FunctionsTab } from "./functions.js";
+
 const MINUTE = 60; // views: there is one each second
 const POLL_MS = 3000; // between two looks at what is not part of a view
 const RETRY_MS = 2000;
 const SILENCE_MS = 6000; // without a view, after which people should know
-
-/** An element with attributes and children; strings become text. */
-function element(name, attributes = {}, ...children) {
-  const made = name.startsWith("svg:") ? document.createElementNS(SVG, name.slice(4)) : document.createElement(name);
-  set(made, attributes);
-  made.append(...children);
-  return made;
-}
-
-function set(target, attributes) {
-  for (const [name, value] of Object.entries(attributes)) {
-    if (target.getAttribute(name) !== String(value)) target.setAttribute(name, value);
-  }
-}
-
-/** Write only what has changed: a selection stays, and screen readers stay silent. */
-function write(target, text) {
-  if (target.textContent !== String(text)) target.textContent = text;
-}
 
 // -- numbers and times ----------------------------------------------------------------------------------------------
 
@@ -59,21 +41,22 @@ function decoded(base64) {
 const KEY = "zmesh token";
 let token = "";
 
-/** Ask the gateway. Throws an error with its own words. */
+/** Ask the gateway. Throws an error with its own words, and with all that it has said as `problem`. */
 async function call(path, options = {}) {
   const used = token;
-  const answer = await fetch(path, { ...options, headers: { Authorization: `Bearer ${used}` }, cache: "no-store" });
+  const headers = { ...options.headers, Authorization: `Bearer ${used}` };
+  const answer = await fetch(path, { ...options, headers, cache: "no-store" });
   if (answer.ok) return answer;
   const problem = await answer.json().catch(() => ({ text: `the gateway answers ${answer.status}` }));
   if (answer.status === 401 && used === token) signOut("This token is not valid, or not any more.");
-  throw new Error(problem.text);
+  throw Object.assign(new Error(problem.text), { problem });
 }
 
 const read = async (path) => (await call(path)).json();
 
-/** The server-sent events of an operation, as [name, data]. `EventSource` could not send the token. */
-async function* events(path, signal) {
-  const reader = (await call(path, { signal })).body.pipeThrough(new TextDecoderStream()).getReader();
+/** The server-sent events of an operation, as [name, JSON]. `EventSource` could not send the token. */
+async function* events(path, options) {
+  const reader = (await call(path, options)).body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
   for (;;) {
     const { value, done } = await reader.read();
@@ -81,11 +64,13 @@ async function* events(path, signal) {
     const found = (text + value).split("\n\n");
     text = found.pop();
     for (const each of found) {
-      const [, name, data] = /^event: (.*)\ndata: (.*)$/.exec(each) ?? [];
-      if (name) yield [name, JSON.parse(data)];
+      const [, name, data] = /^event: (\w+)\ndata: (.*)$/s.exec(each) ?? [];
+      if (name) yield [name, data];
     }
   }
 }
+
+const functions = new FunctionsTab({ call, events });
 
 // -- signing in -----------------------------------------------------------------------------------------------------
 
@@ -93,15 +78,18 @@ async function* events(path, signal) {
 const tokenIn = (text) => /zmt_[\w-]{32}/.exec(text)?.[0];
 
 function signIn(text, isKept) {
+  if (text !== token) functions.forget();
   token = text;
   (isKept ? localStorage : sessionStorage).setItem(KEY, text);
   $("welcome").hidden = true;
   $("leave").hidden = false;
   follow();
+  load();
 }
 
 function signOut(reason = "") {
   token = "";
+  functions.forget();
   sessionStorage.removeItem(KEY);
   localStorage.removeItem(KEY);
   $("main").hidden = $("leave").hidden = $("alarm").hidden = true;
@@ -132,9 +120,9 @@ async function follow() {
   heard = Date.now();
   while (token && !signal.aborted) {
     try {
-      for await (const [name, data] of events("v1/live", signal)) {
-        if (name === "error") throw new Error(data.text);
-        if (name === "mesh") show(data);
+      for await (const [name, data] of events("v1/live", { signal })) {
+        if (name === "error") throw new Error(JSON.parse(data).text);
+        if (name === "mesh") show(JSON.parse(data));
       }
     } catch (error) {
       if (signal.aborted || !token) return;
@@ -544,8 +532,8 @@ function fill(table, items, keyOf, columns, nothing) {
     body.append(element("tr", { "data-key": "" }, element("td", { class: "none", colspan: classes.length }, nothing)));
 }
 
-/** What people call an agent. The gateway's own says of itself that it is one. */
-const nameOf = (info) => info.capabilities[0] ?? info.metadata.kind ?? `agent ${info.agent_id}`;
+/** What people call an agent. Its metadata is its own word, and must not pass for a capability or another's id. */
+const nameOf = (info) => info.capabilities[0] ?? `agent ${info.agent_id}`;
 
 const text = (of) => (cell, item) => write(cell, of(item));
 
@@ -710,7 +698,7 @@ async function showAnswer(answer, took) {
     return [head, element("p", {}, `${plural((await answer.arrayBuffer()).byteLength, "byte")} that are not text.`)];
   }
   const said = await answer.text();
-  const shown = type === "application/json" ? JSON.stringify(JSON.parse(said), null, 2) : said;
+  const shown = type === "application/json" ? indented(said) : said;
   return [head, shown ? element("pre", { tabindex: 0 }, shown) : element("p", {}, "The answer is empty.")];
 }
 
@@ -864,7 +852,13 @@ async function loadAudit() {
   fill(table, [...rows.values()], (each) => each.number, cells.map(text), "Nothing was written yet.");
 }
 
-const loads = { state: loadState, leaders: loadLeaders, trouble: loadTrouble, audit: loadAudit };
+const loads = {
+  functions: () => functions.load(),
+  state: loadState,
+  leaders: loadLeaders,
+  trouble: loadTrouble,
+  audit: loadAudit,
+};
 
 async function load() {
   if (!token || document.hidden || !loads[opened]) return;

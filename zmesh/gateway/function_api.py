@@ -1,0 +1,124 @@
+"""Each function as an operation of its own in OpenAPI, in a form that generators of clients can use."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import zlib
+from collections.abc import Iterable
+from typing import Any, Final
+from urllib.parse import quote
+
+from zmesh import FunctionInfo
+
+_COMPONENTS: Final = "#/components/schemas/"
+_WITH_SCHEMA: Final = ("items", "additionalProperties", "propertyNames", "not")
+_WITH_SCHEMAS: Final = ("anyOf", "oneOf", "allOf", "prefixItems")
+_TERMS: Final = ("timeout_s", "idempotent")  # of the operation ``request``, which most calls need
+
+
+def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]) -> None:
+    """Add operations to the description of the gateway. OpenAPI prefers their paths to ``/v1/request/{to}``."""
+    general = description["paths"]["/v1/request/{to}"]["post"]
+    terms = [each for each in general["parameters"] if each["name"] in _TERMS]
+    schemas, names = _Schemas(description["components"]["schemas"]), set[str]()
+    for info in functions:
+        name = "_".join(["call", *re.findall(r"[A-Za-z0-9]+", info.name)])
+        if _folded(name) in names or name == "call":
+            name += f"_{zlib.crc32(info.name.encode()):08x}"
+        names.add(_folded(name))
+        with contextlib.suppress(RecursionError):  # any agent can describe itself as it likes
+            operation = _operation(info, name, schemas, general["responses"]["default"]["content"])
+            description["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {
+                "post": operation | {"parameters": terms}
+            }
+
+
+def _folded(name: str) -> str:
+    """Generators make files and classes of names, for which ``getUser`` and ``get_user`` are the same."""
+    return name.replace("_", "").lower()
+
+
+def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object) -> dict[str, object]:
+    summary, _, more = info.description.partition("\n\n")
+    title = "".join(word[:1].upper() + word[1:] for word in name.split("_")[1:])
+    arguments, result = schemas.of({**info.arguments, "title": f"{title}Arguments"}), schemas.of(info.result)
+    text = {"schema": {"type": "string"}}
+    events = {"text/event-stream": text | {"x-events": {"item" if info.stream else "result": result}}}
+    plain = (
+        {"application/jsonl": text | {"x-item": result}} if info.stream else {"application/json": {"schema": result}}
+    )
+    failures = {"422": "the arguments are wrong, and the function has not run", "default": "it failed"}
+    if info.raises:
+        failures = {"409": f"the function has raised {' or '.join(info.raises)}"} | failures
+    return {
+        "operationId": name,
+        "tags": ["functions"],
+        "summary": " ".join(summary.split()) or info.name,
+        "description": more,
+        "requestBody": {"required": True, "content": {"application/json": {"schema": arguments}}},
+        "responses": {
+            "200": {"description": "its items" if info.stream else "its result", "content": plain | events},
+            **{status: {"description": words, "content": problem} for status, words in failures.items()},
+        },
+    }
+
+
+class _Schemas:
+    """Moves classes and enumerations into the components, so that a generated client has one class for each."""
+
+    def __init__(self, components: dict[str, Any]) -> None:
+        self._components = components
+        self._taken = {_folded(name) for name in components}
+        self._names: dict[str, str] = {}  # by the title and the content of a schema
+
+    def of(self, given: object) -> dict[str, Any]:
+        if not isinstance(given, dict):
+            return {}
+        schema = {key: value for key, value in given.items() if not key.startswith("$") and key != "discriminator"}
+        for key in _WITH_SCHEMA:
+            if isinstance(schema.get(key), dict):
+                schema[key] = self.of(schema[key])
+        for key in _WITH_SCHEMAS:
+            if isinstance(schema.get(key), list):
+                schema[key] = [self.of(each) for each in schema[key]]
+        if isinstance(schema.get("properties"), dict):
+            schema["properties"] = {name: self.of(each) for name, each in schema["properties"].items()}
+        return self._placed(_for_generators(schema))
+
+    def _placed(self, schema: dict[str, Any]) -> dict[str, Any]:
+        title = re.sub(r"[^A-Za-z0-9]", "", str(schema.pop("title", "")))
+        if not title or not ("properties" in schema or "enum" in schema):
+            return schema
+        beside: dict[str, Any] = {key: schema.pop(key) for key in ("default", "x-default") if key in schema}
+        if (name := self._names.get(key := f"{title} {sorted(schema.items())!r}")) is None:
+            name, number = title, 1
+            while _folded(name) in self._taken:
+                name = f"{title}{(number := number + 1)}"
+            self._taken.add(_folded(name))
+            self._names[key], self._components[name] = name, {"title": name, **schema}
+        return {"$ref": _COMPONENTS + name, **beside}
+
+
+def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:
+    """The same meaning, without what generators refuse."""
+    if schema.get("items") is False:  # ``maxItems`` says the same
+        del schema["items"]
+    if schema.get("type") == "array" and not schema.get("prefixItems"):
+        schema.pop("prefixItems", None)
+        schema.setdefault("items", {})
+    if isinstance(schema.get("default"), dict | list):
+        schema["x-default"] = schema.pop("default")
+    values = schema.get("enum")
+    if isinstance(values, list) and not _can_be_named(values):
+        schema["anyOf"] = [{"type": "null"} if value is None else {"const": value} for value in schema.pop("enum")]
+    elif isinstance(values, list) and None not in values:  # pydantic says so, and msgspec does not
+        schema["type"] = "string" if isinstance(values[0], str) else "integer"
+    return schema
+
+
+def _can_be_named(values: list[object]) -> bool:
+    """Whether the values can be the members of one enumeration: they have one type, and different names."""
+    kinds = {type(value) for value in values if value is not None}
+    names = {re.sub(r"[\W_]", "", value).upper() if isinstance(value, str) else repr(value) for value in values}
+    return kinds in ({str}, {int}) and len(names) == len(values)

@@ -1,0 +1,38 @@
+// How the live page writes to its document. Whatever comes from the mesh becomes text or an attribute, never markup.
+
+const SVG = "http://www.w3.org/2000/svg";
+
+export const $ = (id) => document.getElementById(id);
+
+/** An element with attributes and children; strings become text. */
+export function element(name, attributes = {}, ...children) {
+  const made = name.startsWith("svg:") ? document.createElementNS(SVG, name.slice(4)) : document.createElement(name);
+  set(made, attributes);
+  made.append(...children);
+  return made;
+}
+
+export function set(target, attributes) {
+  for (const [name, value] of Object.entries(attributes)) {
+    if (target.getAttribute(name) !== String(value)) target.setAttribute(name, value);
+  }
+}
+
+/** Write only what has changed: a selection stays, and screen readers stay silent. */
+export function write(target, text) {
+  if (target.textContent !== String(text)) target.textContent = text;
+}
+
+const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\]|\{\}|[[\]{},:]/g;
+const MOST_INDENTED = 20; // levels
+
+/** JSON in lines. It is not parsed, because that would round large integers. */
+export function indented(json) {
+  let level = 0;
+  const line = () => `\n${"  ".repeat(Math.max(0, Math.min(level, MOST_INDENTED)))}`;
+  return json.replace(/("[^"\\]*(?:\\.[^"\\]*)*")|\s+/g, "$1").replace(TOKENS, (token) => {
+    if (token === "[" || token === "{") return (level++, token + line());
+    if (token === "]" || token === "}") return (level--, line() + token);
+    return token === "," ? token + line() : token === ":" ? ": " : token;
+  });
+}
