@@ -24,7 +24,7 @@ from zmesh.tools.options import COMMANDS
 
 MOMENT_S = 0.1
 RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")
-RIGHTS += ("offer page", "administer")
+RIGHTS += ("offer page", "administer", "ask slower")
 OF_DESK = ("offer shout", "read other")
 ANY_TOKEN = ""  # it shows who is in the mesh, or concerns only the caller itself
 FILTERED = "filtered"  # it leaves out the key "door" without the right to read it
@@ -35,7 +35,10 @@ HTTP = {
     "GET /v1/agents": (ANY_TOKEN, ""),
     "GET /v1/events": (ANY_TOKEN, "..."),
     "GET /v1/live": (ANY_TOKEN, "..."),
+    "GET /v1/functions": (ANY_TOKEN, ""),  # test_functions.py shows what each list leaves out
     "POST /mcp": (ANY_TOKEN, ""),
+    "GET /mcp": (ANY_TOKEN, "?functions=*..."),
+    "POST /v1/request/{to:path}?": ("ask slower", "slower..."),
     "POST /v1/request/{to:path}": ("ask slow", "slow...", "8..."),
     "POST /v1/stream/{to:path}": ("ask slow", "slow...", "8..."),
     "POST /v1/send/{to:path}": ("ask slow", "slow", "8?until=handled..."),
@@ -57,6 +60,7 @@ HTTP = {
 }
 WITHOUT_TOKEN = {"/", "/health", "/openapi.json", "/.well-known/{rest:path}", "/v1/socket", "/zmesh.js", "/zmesh.d.ts"}
 WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
+WITHOUT_TOKEN |= {"/elements.js", "/functions.js", "/fields.js"}
 
 WEBSOCKET = {
     "hello": ("offer page", '{"capabilities": ["page"]}...'),
@@ -79,6 +83,9 @@ WITHIN_SESSION = {"token", "ack", "ping", "cancel", "taken", "answer", "item", "
 
 MCP = {
     "who": (ANY_TOKEN, "{}"),
+    "describe": ("ask slower", '{"name": "slower"}'),
+    "describe?": (ANY_TOKEN, "{}"),
+    "call": ("ask slower", '{"name": "slower"}...'),
     "ask": ("ask slow", '{"to": "slow", "text": ""}...', '{"to": "8", "text": ""}...'),
     "send": ("ask shout", '{"to": "shout", "text": ""}'),
     "read": (ANY_TOKEN, '{"wait_s": 60}...'),
@@ -143,7 +150,7 @@ async def test_every_route_op_tool_and_command_has_its_row(desk):
 
 async def over_http(desk, token, name, way, heard, body=b"1234"):
     method, path = name.split(" ")
-    exchange = desk.begin(method, path.partition("{")[0] + way, token, body)
+    exchange = desk.begin(method, path.partition("{")[0] + way, token, b"{}" if way == "slower" else body)
     try:
         while True:
             heard.append((await exchange.heard.get()).get("body", b"").decode())
@@ -163,7 +170,7 @@ async def over_websocket(desk, token, name, way, heard):
 
 
 async def over_mcp(desk, token, name, way, heard):
-    await over_http(desk, token, "POST /mcp", "", heard, call_of(name, **json.loads(way)))
+    await over_http(desk, token, "POST /mcp", "", heard, call_of(name.removesuffix("?"), **json.loads(way)))
 
 
 async def by_command(desk, _token, name, way, heard):
@@ -235,7 +242,7 @@ def without(right):
 
 
 async def prepare(desk):
-    """Agent 8 never answers. Returns the number of its handlers that run, as a function."""
+    """Agent 8 and a function never answer. Returns the number of its handlers that run, as a function."""
     running = []
 
     async def slow(_):
@@ -245,7 +252,12 @@ async def prepare(desk):
         finally:
             running.pop()
 
+    async def slower():
+        await slow(None)
+        yield
+
     await desk.network.register_agent(8, ["slow"], handler=slow)
+    await desk.network.serve(slower)
     await desk.network.state.put("door", b"1234")
     await desk.network.state.strong("door").put(b"1234")
     return running.__len__
@@ -311,7 +323,7 @@ async def test_what_is_open_is_told_at_once_when_a_policy_forbids_it_and_not_whe
             await desk.network.apply_policy(policy("guest", without(right)))
             await asyncio.sleep(MOMENT_S)
             assert attempt.is_refused, (name, way, attempt.text)
-            assert running() == handlers - (right == "ask slow" and "/send/" not in name), (name, way)
+            assert running() == handlers - (right.startswith("ask slow") and "/send/" not in name), (name, way)
 
 
 @pytest.mark.parametrize("door", DOORS)

@@ -275,7 +275,11 @@ async def test_the_official_client_calls_typed_functions(tmp_path, mode):
 async def test_an_assistant_describes_and_calls_functions(desk):
     token = await open_shop(desk)
     listed = (await told(desk, token, "describe"))["result"]
-    assert listed[1] == {"name": "shop.reserve", "takes": ["lines"], "description": "Reserve goods. It crashes without any."}
+    assert listed[1] == {
+        "name": "shop.reserve",
+        "takes": ["lines"],
+        "description": "Reserve goods. It crashes without any.",
+    }
     assert (await told(desk, token, "describe", name="shop.reserve"))["result"]["raises"] == ["OutOfStock"]
     for arguments in ({"lines": [{"item": "jam"}]}, '{"lines": [{"item": "jam"}]}'):
         assert await told(desk, token, "call", name="shop.reserve", arguments=arguments) == {"result": 1}

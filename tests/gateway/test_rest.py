@@ -111,6 +111,7 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
         calls = [
             ("nodes", "GET", "/v1/nodes", None),
             ("agents", "GET", "/v1/agents?capability=echo", None),
+            ("functions", "GET", "/v1/functions", None),
             ("request", "POST", "/v1/request/echo", b"hi"),
             ("send", "POST", "/v1/send/echo?until=handled&priority=high&ttl_ms=9000", b"hi"),
             ("send", "POST", "/v1/send/7?durable=true&until=handled", b"hi"),
