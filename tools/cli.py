@@ -22,6 +22,7 @@ import zmesh.tools.backup
 import zmesh.tools.completion
 import zmesh.tools.dead_letters
 import zmesh.tools.doctor
+import zmesh.tools.functions
 import zmesh.tools.machines
 import zmesh.tools.members
 import zmesh.tools.messages
@@ -35,7 +36,16 @@ from zmesh.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
 from zmesh.errors import Refused, RequestTimeout, UnknownAgent
 from zmesh.tools.audit import noted
 from zmesh.tools.commands import CommandContext
-from zmesh.tools.console import Console, ExitCode, NoSuchMessage, Report, logging_to, output_lost, run_program
+from zmesh.tools.console import (
+    Console,
+    ExitCode,
+    NoSuchMessage,
+    Report,
+    logging_to,
+    output_lost,
+    read_input,
+    run_program,
+)
 from zmesh.tools.door_socket import silent_node
 from zmesh.tools.options import (
     GROUPS,
@@ -96,6 +106,8 @@ def _run(command: Command, choice: ClientChoice, console: Console, arguments: di
         text = arguments.pop("text")
         # surrogateescape restores the original bytes of an argument that was not UTF-8
         arguments["payload"] = sys.stdin.buffer.read() if text == "-" else text.encode(errors="surrogateescape")
+    if command.files is not None:
+        arguments["files"] = {name: read_input(name) for name in dict.fromkeys(command.files(arguments))}
     with logging_to(console, choice.log_level), stop_on_signals() as stop:
         is_done = zmesh.run(_on_mesh(choice, console, partial(command.run, **arguments), stop))
     # An endless command is ended by an interruption. Any other command is incomplete then.

@@ -178,6 +178,22 @@ def clean(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
+MAX_INPUT_BYTES = 64 * 1024 * 1024  # the largest message
+
+
+def read_input(name: str) -> bytes:
+    """The contents of a file that an argument names; - is standard input. Raises ``UsageError``."""
+    try:
+        with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(os.path.expanduser(name), "rb") as file:
+            data = file.read(MAX_INPUT_BYTES + 1)
+    except OSError as error:
+        advice = f"; a text that begins with @ is written @@{name}" if isinstance(error, FileNotFoundError) else ""
+        raise UsageError(f"{name!r} cannot be read: {error.strerror}{advice}") from None
+    if len(data) > MAX_INPUT_BYTES:
+        raise UsageError(f"{name!r} is larger than a message may be ({MAX_INPUT_BYTES >> 20} MiB): send it in parts")
+    return data
+
+
 # -- exit: one sentence on standard error, and an exit code for scripts ------------------------------------------------
 
 

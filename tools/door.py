@@ -11,6 +11,7 @@ Both sides send a sequence of MessagePack objects. Each is an array with a word 
 | ``["zmesh", 1]`` | once, at the beginning: the protocol version |
 | ``["report", REPORT]`` | a report to print |
 | ``["input"]`` | requests the contents of standard input |
+| ``["file", NAME]`` | requests the contents of a file, which the node may be unable to open; - is standard input |
 | ``["begin", AS_JSON, IS_ENDLESS]`` | how to print the reports, and whether the command runs until interrupted |
 | ``["elsewhere"]`` | a running node cannot execute this command, and nothing was done |
 | ``["end", CODE, ERROR]`` | the exit code, and the error |
@@ -35,7 +36,7 @@ import msgspec
 
 from zmesh.config import COMMON_SETTINGS, PLAIN_SETTINGS, NetworkConfig, chosen_elsewhere
 from zmesh.errors import ConfigurationError, NetworkError
-from zmesh.tools.console import Console, ExitCode, Report, complain, output_lost, run_program
+from zmesh.tools.console import Console, ExitCode, Report, complain, output_lost, read_input, run_program
 from zmesh.tools.door_socket import DOOR, is_of_this_user, is_stopped, short_name
 from zmesh.tools.loading import loading
 
@@ -188,6 +189,8 @@ def _ask(answers: _Answers, words: Sequence[str]) -> int:
     for kind, *contents in answers:
         if kind == "input":
             _say(connection, ["input", sys.stdin.buffer.read()])
+        elif kind == "file":
+            _say(connection, ["input", read_input(os.fsdecode(contents[0]))])
         elif kind == "begin":
             return _print_answers(answers, *contents)
         elif kind == "end":

@@ -145,7 +145,10 @@ class _Door:
         arguments |= {name: Path(directory, file) for name, file in files.items()}  # relative to the caller's directory
         if "text" in arguments:
             text = arguments.pop("text")
-            arguments["payload"] = await caller.input() if text == "-" else text.encode(errors="surrogateescape")
+            arguments["payload"] = await caller.input("input") if text == "-" else text.encode(errors="surrogateescape")
+        if command.files is not None:
+            names = dict.fromkeys(command.files(arguments))
+            arguments["files"] = {name: await caller.input("file", os.fsencode(name)) for name in names}
         await caller.tell("begin", choice.json, command.is_endless)
         async with noted_beside_loop(command.name, choice, arguments):
             found = await self._find_on_disk(command, choice, arguments)
@@ -213,9 +216,9 @@ class _Caller:
                 return None
             self._unpacker.feed(data)
 
-    async def input(self) -> bytes:
-        """Request the contents of the caller's standard input."""
-        await self.tell("input")
+    async def input(self, *request: object) -> bytes:
+        """Request the contents of the caller's standard input, or of one of its files."""
+        await self.tell(*request)
         answer = await self.receive()
         if answer is None:
             raise ConnectionResetError("the caller is gone")

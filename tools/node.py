@@ -7,33 +7,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
-import inspect
 import logging
 import os
 import shlex
 import socket
 import stat
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
-
-import msgspec
 
 import zmesh
 import zmesh.gateway
 import zmesh.security
 import zmesh.tools.policy  # imported for its commands
 from zmesh.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, user_path
-from zmesh.errors import ConfigurationError, InvitationError, NetworkError, UsageError
+from zmesh.errors import InvitationError, NetworkError, UsageError
 from zmesh.gateway.rights import Permit
 from zmesh.model import AgentMessage, MeshStatus, now_ms
-from zmesh.process.tasks import is_cancelled
-from zmesh.tools.commands import CommandContext, free_agent_id
-from zmesh.tools.console import Console, ExitCode, Report, logging_to, output_lost, run_program
+from zmesh.tools.commands import CommandContext
+from zmesh.tools.console import Console, ExitCode, Report, logging_to, output_lost, read_input, run_program
 from zmesh.tools.door_server import open_door
+from zmesh.tools.offers import Offer, echo_offer, load_offers, offered, start_offer
 from zmesh.tools.options import (
     COMMANDS,
     GROUPS,
@@ -54,7 +49,7 @@ from zmesh.tools.output import INVITATION_S, RegistryReports, banner, incident_r
 from zmesh.tools.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
 
 if TYPE_CHECKING:
-    from zmesh import Agent, AgentNetwork, HealthCheck, NearbyMesh
+    from zmesh import AgentNetwork, NearbyMesh
 
 if TYPE_CHECKING:
     from zmesh.gateway.server import ServerSettings
@@ -63,7 +58,6 @@ _log = logging.getLogger("zmesh.node")
 
 PROMPT = "zmesh> "
 MOST_SHOWN = 10  # messages a second
-STOP_S = 10.0  # for the stop() of each agent
 PROMPT_TIMEOUT_S = 5.0  # for a delivery or an answer, because the user is waiting
 
 _DESCRIPTION = """\
@@ -93,7 +87,7 @@ def _main(argv: Sequence[str] | None) -> int:
     choice = choose(NodeChoice, NODE_SETTINGS, parser.parse_args(argv))
     config = choice.network_config()
     with stop_on_signals() as stop:
-        offers = [load_offer(spec) for spec in choice.agent]
+        offers = [offer for spec in dict.fromkeys(choice.agent) for offer in load_offers(spec)]
         console = Console(sys.stdout, as_json=choice.json, lost=lambda _: stop.set(), is_log=True)
         with logging_to(console, choice.log_level):
             zmesh.run(_run(config, offers, _server_settings(choice), console, stop))
@@ -144,7 +138,7 @@ async def _serve(
         agents = []
         for offer in (echo, *offers):
             agents.append(await stack.enter_async_context(offered(network, offer)))
-            await stop.unless_set(_start(offer, agents[-1]))
+            await stop.unless_set(start_offer(offer, agents[-1]))
             if stop.is_set:
                 return None
         await stack.enter_async_context(open_door(network, agents[0]))
@@ -431,6 +425,8 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
         if command.run is None or command.is_endless:
             advice = f"run 'zmesh {command.name}' in a shell"
             raise UsageError(f"{command.name!r} would block this prompt: {advice}")
+        if command.files is not None:
+            arguments["files"] = {name: await _read_at_the_prompt(name) for name in command.files(arguments)}
         with Permit(context.rights):
             async with contextlib.aclosing(command.run(context, **arguments)) as reports:
                 found = [report async for report in reports]
@@ -444,6 +440,12 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
     return Report("result", lines, {"command": name, **({listed_as: fields} if listed_as else fields[0])})
 
 
+async def _read_at_the_prompt(name: str) -> bytes:
+    if name == "-":
+        raise UsageError("standard input is this prompt: name a file, or run the command in a shell")
+    return await asyncio.to_thread(read_input, name)
+
+
 def parse_line(line: str) -> tuple[Command, dict[str, Any]] | None:
     """Parse a typed line into a command and its arguments; None for an empty line. Raises ``UsageError``."""
     check_utf_8(line)
@@ -452,7 +454,7 @@ def parse_line(line: str) -> tuple[Command, dict[str, Any]] | None:
         return None
     if name in _PROMPT_COMMANDS:
         command = _PROMPT_COMMANDS[name]
-        arguments = _parse_words(command, rest.strip())
+        arguments = _parse_quoted(command, rest) if command.files else _parse_words(command, rest.strip())
     elif name in _PROMPT_GROUPS:
         command, arguments = _parse_as_in_a_shell(name, rest.strip())
     elif name in COMMANDS:
@@ -487,16 +489,26 @@ def _parse_words(command: Command, rest: str) -> dict[str, Any]:
         raise UsageError(f"{error}; {usage}") from None
 
 
-def _parse_as_in_a_shell(group: str, rest: str) -> tuple[Command, dict[str, Any]]:
-    """Parse the words after a group's name as a shell command would, with options and quotes."""
-    if not rest:
-        raise UsageError(f"usage: {group} COMMAND ({GROUPS[group]})")
+def _quoted_words(rest: str) -> list[str]:
     try:
-        words = shlex.split(rest)
+        return shlex.split(rest)
     except ValueError:
         raise UsageError(
             "a quotation mark is not closed: put text with blanks or quotes between quotes of the other kind"
         ) from None
+
+
+def _parse_quoted(command: Command, rest: str) -> dict[str, Any]:
+    parser = Parser(prog=command.name, add_help=False)
+    command.add_arguments(parser)
+    return command.values(parser.parse_args(_quoted_words(rest)))
+
+
+def _parse_as_in_a_shell(group: str, rest: str) -> tuple[Command, dict[str, Any]]:
+    """Parse the words after a group's name as a shell command would, with options and quotes."""
+    if not rest:
+        raise UsageError(f"usage: {group} COMMAND ({GROUPS[group]})")
+    words = _quoted_words(rest)
     parser = Parser(prog=group, add_help=False)
     actions = parser.add_subparsers(dest="action", required=True)
     for name, command in _PROMPT_COMMANDS.items():
@@ -526,184 +538,6 @@ def help_lines() -> list[str]:
     width = max(map(len, usages.values())) + 2
     entries = {name: f"  {usage:<{width}}{texts[name]}" for name, usage in usages.items()}
     return [line for topic, lines in by_topic(entries).items() for line in (f"{topic}:", *lines)]
-
-
-# -- agents of the node ------------------------------------------------------------------------------------------------
-
-Answer = bytes | None
-Handler = Callable[[AgentMessage], "Answer | Awaitable[Answer]"]
-
-
-class Offer(msgspec.Struct, frozen=True):
-    """An agent to be registered. Without an ``agent_id``, its id is derived from ``name``."""
-
-    name: str
-    handler: Handler
-    agent_id: int | None = None
-    capabilities: tuple[str, ...] = ()
-    metadata: Mapping[str, str] = {}
-    health: HealthCheck | None = None
-    start: Callable[[Agent], Awaitable[None] | None] | None = None
-    stop: Callable[[], Awaitable[None] | None] | None = None
-
-
-def echo_offer(show: Callable[[AgentMessage], None]) -> Offer:
-    """The node's own agent, which shows each message and answers a request with its payload."""
-
-    def echo(message: AgentMessage) -> bytes:
-        show(message)
-        return message.payload
-
-    return Offer("echo", echo, capabilities=("echo",))
-
-
-@contextlib.asynccontextmanager
-async def offered(network: AgentNetwork, offer: Offer) -> AsyncIterator[Agent]:
-    """Register the agent, and call its ``stop`` at the end, also if its ``start`` has failed or was cancelled."""
-    agent_id = free_agent_id(network, offer.name) if offer.agent_id is None else offer.agent_id
-    try:
-        agent = await network.register_agent(
-            agent_id, offer.capabilities, offer.handler, offer.metadata, health=offer.health
-        )
-    except UsageError as error:
-        raise ConfigurationError(f"--agent {offer.name}: {error}") from error
-    try:
-        yield agent
-    finally:
-        stopping = asyncio.ensure_future(_stop(offer))
-        try:
-            await asyncio.wait((stopping,), timeout=STOP_S)
-        finally:
-            if stopping.cancel():
-                _log.error("--agent %s: stop() has not ended within %g s, and is cancelled", offer.name, STOP_S)
-
-
-async def _start(offer: Offer, agent: Agent) -> None:
-    """Raises ``ConfigurationError``."""
-    try:
-        if offer.start is not None and inspect.isawaitable(started := offer.start(agent)):
-            await started
-    except (Exception, asyncio.CancelledError) as error:
-        if isinstance(error, asyncio.CancelledError) and is_cancelled():
-            raise
-        raise ConfigurationError(f"--agent {offer.name}: start() raised {_named(error)}") from error
-
-
-async def _stop(offer: Offer) -> None:
-    """Raises nothing of its own: the other agents still have to stop, and the mesh to hear this node's goodbye."""
-    try:
-        if offer.stop is not None and inspect.isawaitable(stopped := offer.stop()):
-            await stopped
-    except (Exception, asyncio.CancelledError) as error:
-        if isinstance(error, asyncio.CancelledError) and is_cancelled():
-            raise
-        _log.exception("--agent %s: stop() raised", offer.name)
-
-
-def load_offer(spec: str) -> Offer:
-    """Load the agent at ``MODULE:OBJECT``. Raises ``ConfigurationError``, which says what to correct.
-
-    OBJECT is a function that takes a message, an object with a method ``handle(message)``, or a class of such objects.
-    docs/commands.md lists its optional attributes.
-    """
-    module_name, _, object_name = spec.partition(":")
-    if not module_name or not object_name:
-        raise ConfigurationError(f"--agent {spec!r} must be MODULE:OBJECT, as in my_agents:summarize")
-    if module_name.endswith(".py"):
-        module_name = module_name.removesuffix(".py").replace("/", ".")
-        raise ConfigurationError(
-            f"--agent {spec!r} names a file, and must name its module: {module_name}:{object_name}"
-        )
-    target = _imported(module_name, object_name, spec)
-    if inspect.isclass(target):
-        try:
-            target = target()
-        except Exception as error:
-            message = f"--agent {spec}: calling it without arguments raised {_named(error)}"
-            raise ConfigurationError(message) from error
-    handler = getattr(target, "handle", target)
-    _check_handler(handler, spec)
-    return Offer(
-        spec,
-        handler,
-        _agent_id(target, spec),
-        _capabilities(target, spec),
-        _metadata(target, spec),
-        _health(target, spec),
-        getattr(target, "start", None),
-        getattr(target, "stop", None),
-    )
-
-
-def _imported(module_name: str, object_name: str, spec: str) -> Any:
-    here = str(Path.cwd())  # an installed script has its own directory on the path, not the user's
-    if here not in sys.path:
-        sys.path.insert(0, here)
-    try:
-        module = importlib.import_module(module_name)
-    except ModuleNotFoundError as error:
-        missing = f"there is no module {error.name!r}"
-        raise ConfigurationError(f"--agent {spec}: {missing} in {here} or among the installed packages") from error
-    except Exception as error:
-        raise ConfigurationError(f"--agent {spec}: importing {module_name} raised {_named(error)}") from error
-    if not hasattr(module, object_name):
-        raise ConfigurationError(f"--agent {spec}: the module has no {object_name!r}")
-    return getattr(module, object_name)
-
-
-def _check_handler(handler: Any, spec: str) -> None:
-    if not callable(handler):
-        raise ConfigurationError(f"--agent {spec}: neither a function nor an object with a method handle(message)")
-    try:
-        signature = inspect.signature(handler)
-    except ValueError:  # functions written in C may have no signature
-        return
-    try:
-        signature.bind(object())  # a handler that does not accept one message would fail each time
-    except TypeError:
-        raise ConfigurationError(
-            f"--agent {spec}: it must take one argument, the message, and its signature is {signature}"
-        ) from None
-
-
-def _agent_id(target: object, spec: str) -> int | None:
-    agent_id = getattr(target, "agent_id", None)
-    if agent_id is None:
-        return None
-    if not isinstance(agent_id, int) or isinstance(agent_id, bool) or not 0 <= agent_id < 1 << 64:
-        raise ConfigurationError(f"--agent {spec}: agent_id must be a whole number from 0 to 2**64 - 1")
-    return agent_id
-
-
-def _capabilities(target: object, spec: str) -> tuple[str, ...]:
-    own_name = (target.__name__,) if inspect.isroutine(target) else ()
-    capabilities: object = getattr(target, "capabilities", own_name)
-    if not isinstance(capabilities, Collection) or isinstance(capabilities, str):
-        capabilities = (None,)
-    words = [word for word in capabilities if isinstance(word, str) and word]
-    if len(words) != len(capabilities):
-        raise ConfigurationError(f"--agent {spec}: capabilities must be a list of non-empty strings")
-    return tuple(words)
-
-
-def _metadata(target: object, spec: str) -> Mapping[str, str]:
-    metadata = getattr(target, "metadata", {})
-    if not isinstance(metadata, Mapping) or not all(
-        isinstance(part, str) for item in metadata.items() for part in item
-    ):
-        raise ConfigurationError(f"--agent {spec}: metadata must map strings to strings")
-    return metadata
-
-
-def _health(target: object, spec: str) -> HealthCheck | None:
-    health = getattr(target, "health", None)
-    if health is not None and not isinstance(health, zmesh.HealthCheck):
-        raise ConfigurationError(f"--agent {spec}: health must be a zmesh.HealthCheck")
-    return health
-
-
-def _named(error: BaseException) -> str:
-    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
 if __name__ == "__main__":

@@ -175,10 +175,20 @@ class Parser(argparse.ArgumentParser):
         if self._subparsers is not None and args and args[0][:1] == "-":  # else the command would seem missing
             self._check_known(args[0])
         arguments, unknown = super().parse_known_args(args, namespace)
+        lists = [each for each in self._actions if each.nargs == "*" and not each.option_strings]
+        while lists and unknown and not unknown[0].startswith("-"):  # argparse ends a list at the first option
+            word = self._get_value_or_fail(lists[0], unknown.pop(0))
+            setattr(arguments, lists[0].dest, [*getattr(arguments, lists[0].dest), word])
         if unknown:
             self._check_known(unknown[0])
             self.error(f"unknown argument {unknown[0]!r}{self._advice(unknown[0])}")
         return arguments, unknown
+
+    def _get_value_or_fail(self, action: argparse.Action, word: str) -> Any:
+        try:
+            return self._get_value(action, word)
+        except argparse.ArgumentError as error:
+            return self.error(str(error))
 
     def _check_known(self, argument: str) -> None:
         flag = argument.partition("=")[0]
@@ -342,6 +352,8 @@ class Command(msgspec.Struct, frozen=True):
     listed_as: str = ""  # the JSON name for the list of reports at the prompt; empty if there is always one report
     in_shell: bool = True
     needs_node: bool = False  # only a running node of this machine can execute it; it never joins the mesh
+    # Names the files of the caller that these arguments refer to. ``run`` gets their contents by name, as ``files``.
+    files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
     is_endless: bool = False  # runs until interrupted, so the prompt, which waits for each command, does not have it
 
     def all_arguments(self) -> Iterator[Argument]:

@@ -892,7 +892,12 @@ _NODE_ONLY = (
         parse=_origin,
     ),
     Setting("join", "enrol in the mesh of this join string, which 'zmesh invite' prints", metavar="STRING"),
-    Setting("agent", "run this agent; may be repeated", ValueKind.LIST, "MODULE:OBJECT"),
+    Setting(
+        "agent",
+        "serve the functions of this module, or one agent of it; may be repeated",
+        ValueKind.LIST,
+        "MODULE[:OBJECT]",
+    ),
     Setting(
         "durable_limit_bytes",
         "how many bytes of durable messages may wait here to be sent (default: 1 GiB)",

@@ -39,7 +39,8 @@ from tests.tools.programs import (
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.control.planes import ENROL_TIMEOUT_S
 from zmesh.tools.messages import parse_destination
-from zmesh.tools.node import MOST_SHOWN, Offer, echo_offer, help_lines, load_offer, parse_line
+from zmesh.tools.node import MOST_SHOWN, help_lines, parse_line
+from zmesh.tools.offers import Offer, echo_offer, load_offers
 
 # -- what can be typed at the prompt, and what a typing error gets -----------------------------------------------------
 
@@ -186,7 +187,8 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forgetting_imports: No
     def load_from(text: str, name: str) -> Offer:
         module = f"users_agents_{next(_numbers)}"
         (tmp_path / f"{module}.py").write_text(text, encoding="utf-8")
-        return load_offer(f"{module}:{name}")
+        (offer,) = load_offers(f"{module}:{name}")
+        return offer
 
     return load_from
 
@@ -275,17 +277,17 @@ def test_a_wrong_agent_is_one_sentence(load: Load, text: str, name: str, said: s
     assert "--agent users_agents_" in str(caught.value)
 
 
-@pytest.mark.parametrize("spec", ["module", "module:", ":object", ""])
+@pytest.mark.parametrize("spec", ["module:", ":object", ""])
 def test_a_spec_names_module_and_object(spec: str) -> None:
-    with pytest.raises(ConfigurationError, match="must be MODULE:OBJECT, as in my_agents:summarize"):
-        load_offer(spec)
+    with pytest.raises(ConfigurationError, match="must be MODULE or MODULE:OBJECT, as in my_agents:summarize"):
+        load_offers(spec)
 
 
 def test_a_missing_module_says_where_was_looked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ConfigurationError) as caught:
-        load_offer("nowhere_to_be_found:x")
+        load_offers("nowhere_to_be_found:x")
     assert f"there is no module 'nowhere_to_be_found' in {tmp_path}" in str(caught.value)
 
 

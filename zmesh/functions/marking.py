@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 from functools import partial
+from types import MethodType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from zmesh.errors import UsageError
@@ -67,6 +68,14 @@ def checked_marks(name: str | None, concurrency: int | None, raises: Raises) -> 
     if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
         raise UsageError(f"raises={raises!r:.100} must list classes of exceptions, such as (KeyError, ValueError)")
     return Marks(name, concurrency, classes)
+
+
+def is_marked(value: Any) -> bool:
+    """Whether any value is a marked function. It asks no proxy, such as Flask's ``request``, for an attribute."""
+    kind = type(value)
+    if kind in (MethodType, staticmethod, classmethod):
+        return is_marked(value.__func__)
+    return type(inspect.getattr_static(value, MARK, None)) is Marks or (kind is partial and is_marked(value.func))
 
 
 def marks_of(target: object) -> Marks | None:

@@ -1,0 +1,216 @@
+"""``zmesh functions`` and ``zmesh call``."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from zmesh.errors import HandlerFailed, InvalidArguments, PeerError, RequestTimeout, UnknownAgent, UsageError
+from zmesh.model import Capability, Choice
+from zmesh.tools.commands import CommandContext
+from zmesh.tools.console import Report
+from zmesh.tools.options import Argument, Reports, network_command, seconds
+from zmesh.tools.typed_words import Assignment, Schema, alternatives, arguments_of, is_bytes, parse_assignment
+
+if TYPE_CHECKING:
+    from zmesh import FunctionInfo
+
+SHOWN_NODES: Final = 5
+SHOWN_CHOICES: Final = 8
+SHOWN_LEVELS: Final = 4  # of classes within classes, in the description of one function
+_TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
+
+
+@network_command(
+    "functions",
+    "list the functions of the mesh, or describe one",
+    Argument("name", "the function to describe", "NAME", options={"nargs": "?"}),
+    listed_as="functions",
+)
+async def functions(context: CommandContext, name: str | None = None) -> Reports:
+    if name is not None:
+        info = await _described(context, name)
+        yield Report("function", list(_description(info)), _fields(info))
+        return
+    await context.until_settled()
+    found = await context.network.functions()
+    for info in found:
+        about = [f"on {_nodes(info)}", *info.description.splitlines()[:1]]
+        yield Report("function", [signature_of(info), f"    {': '.join(about)}"], _fields(info))
+    if not found:
+        yield Report("", ["no node serves a function: start one with 'zmesh-node --agent MODULE'"], beside_output=True)
+
+
+@network_command(
+    "call",
+    "call a function, and print its result",
+    Argument("name", "the function", "NAME"),
+    Argument(
+        "assignments",
+        "NAME=VALUE, or values alone in the order of the parameters; @FILE is a file's contents, @- standard input",
+        "ARGUMENT",
+        parse_assignment,
+        {"nargs": "*"},
+    ),
+    Argument(
+        "--idle-timeout",
+        "wait as long as the function reports progress, and give up when it has been silent for this time",
+        "SECONDS",
+        seconds,
+    ),
+    files=lambda arguments: [each.text for each in arguments["assignments"] if each.is_file],
+    listed_as="results",
+)
+async def call(
+    context: CommandContext,
+    name: str,
+    assignments: Sequence[Assignment],
+    files: Mapping[str, bytes],
+    idle_timeout: float | None = None,
+) -> Reports:
+    info = await _described(context, name)
+    if info.stream and not context.is_shell:
+        raise UsageError(f"{name} is a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
+    payload = msgspec.json.encode(arguments_of(name, info.arguments, assignments, files))
+    to = Capability(name, Choice.LEAST_OUTSTANDING)
+    limit: dict[str, Any] = {"timeout_s": context.timeout_s}
+    if info.stream or idle_timeout is not None:
+        limit = {"idle_timeout_s": idle_timeout or context.timeout_s}
+    try:
+        async with context.agent() as agent:
+            if not info.stream:
+                answer = await agent.request(to, payload, on_progress=context.show_progress, **limit)
+                yield _result("result", info, answer.payload)
+                return
+            async with agent.stream(to, payload, on_progress=context.show_progress, **limit) as items:
+                async for item in items:
+                    yield _result("item", info, item)
+    except RequestTimeout as error:
+        raise RequestTimeout(f"{error} ('zmesh call --timeout SECONDS' can wait longer)") from None
+    except HandlerFailed as error:
+        if error.error_type == "InvalidArguments":
+            raise InvalidArguments(error.error_text) from None
+        raise PeerError(f"{name} raised {error.error_type}: {error.error_text}".removesuffix(": ")) from None
+
+
+async def _described(context: CommandContext, name: str) -> FunctionInfo:
+    """Raises ``UnknownFunction``, with the nearest names."""
+    if not context.is_there(Capability(name)):
+        await context.until_settled()
+    for info in await context.network.functions(name):
+        return info
+    if any("function" in each.metadata for each in context.network.registry.agents(capability=name)):
+        raise PeerError(
+            f"no node has described {name!r}: its nodes do not answer, or the policy does not let this machine ask it "
+            "('zmesh doctor' tells which)"
+        )
+    if context.is_there(Capability(name)):
+        raise UnknownAgent(
+            f"{name!r} is a capability of agents that take bytes: ask it with 'zmesh request {name} TEXT'"
+        )
+    from zmesh.functions.catalog import unknown_function  # 'zmesh --help' does not import the library
+
+    raise unknown_function(name, [info.name for info in await context.network.functions()])
+
+
+def _result(event: str, info: FunctionInfo, payload: bytes) -> Report:
+    """A text is printed as it is, bytes as they are, and all else as JSON."""
+    try:
+        value = msgspec.json.decode(payload)
+        msgspec.msgpack.encode(value)  # the local door carries MessagePack
+    except (msgspec.DecodeError, RecursionError, OverflowError):
+        value = payload.decode(errors="backslashreplace").rstrip("\n")
+    data = payload.rstrip(b"\n") + b"\n"
+    if isinstance(value, str):
+        data = value.encode() + (b"" if value.endswith("\n") else b"\n")
+        if any(map(is_bytes, alternatives(info.result))):
+            with contextlib.suppress(ValueError):
+                data = base64.b64decode(value, validate=True)
+    lines = (
+        data.decode(errors="backslashreplace").splitlines() if len(data) < PROMPT_BYTES else [f"{len(data):,} bytes"]
+    )
+    if value is None and info.result.get("type") == "null":
+        return Report(event, fields={event: None})
+    return Report(event, lines, {event: value}, data=data)
+
+
+PROMPT_BYTES: Final = 64 * 1024  # of a result at the prompt of a node
+
+
+# -- descriptions ------------------------------------------------------------------------------------------------------
+
+
+def _fields(info: FunctionInfo) -> dict[str, object]:
+    return msgspec.structs.asdict(info)
+
+
+def _nodes(info: FunctionInfo) -> str:
+    more = f" and {len(info.nodes) - SHOWN_NODES} more" if len(info.nodes) > SHOWN_NODES else ""
+    return ", ".join(info.nodes[:SHOWN_NODES]) + more
+
+
+def signature_of(info: FunctionInfo) -> str:
+    """The signature as Python would write it."""
+    parameters = ", ".join(_parameter(name, info.arguments) for name in info.arguments.get("properties", ()))
+    result = _type_name(info.result)
+    return f"{info.name}({parameters}) -> {f'Iterator[{result}]' if info.stream else result}"
+
+
+def _parameter(name: str, holder: Schema) -> str:
+    schema = holder["properties"][name]
+    default = f" = {schema['default']!r:.60}" if "default" in schema else " = ..."
+    return f"{name}: {_type_name(schema)}{'' if name in holder.get('required', ()) else default}"
+
+
+def _type_name(schema: Any) -> str:
+    return " | ".join(map(_member_name, alternatives(schema))) if isinstance(schema, Mapping) else "Any"
+
+
+def _member_name(schema: Schema) -> str:
+    if choices := [schema["const"]] if "const" in schema else schema.get("enum"):
+        return " | ".join([*map(repr, choices[:SHOWN_CHOICES]), *["..."][: len(choices) > SHOWN_CHOICES]])
+    kind = schema.get("type")
+    if "properties" in schema:
+        return str(schema.get("title", "dict"))
+    if kind == "array" and "prefixItems" in schema:
+        return f"tuple[{', '.join(map(_type_name, schema['prefixItems']))}]"
+    if kind == "array":
+        return f"list[{_type_name(schema['items'])}]" if schema.get("items") else "list"
+    if kind == "object":
+        values = schema.get("additionalProperties")
+        return f"dict[str, {_type_name(values)}]" if values else str(schema.get("title", "dict"))
+    return "bytes" if is_bytes(schema) else str(schema.get("format", _TYPE_NAMES.get(str(kind), "Any")))
+
+
+def _description(info: FunctionInfo) -> Iterator[str]:
+    yield signature_of(info)
+    if info.description:
+        yield from ["", *info.description.splitlines()]
+    for title, lines in (("arguments", _members(info.arguments, 1)), ("result", _members(info.result, 1))):
+        if found := list(lines):
+            yield from ["", f"{title}:", *found]
+    yield ""
+    if info.raises:
+        yield f"raises {', '.join(info.raises)}"
+    yield f"served on {_nodes(info)}"
+    words = [f"{name}=..." for name in info.arguments.get("required", ())]
+    yield f"call it with: {' '.join(['zmesh call', info.name, *words])}"
+
+
+def _members(schema: Any, level: int) -> Iterator[str]:
+    """A line for each field of the classes in a schema."""
+    for each in alternatives(schema) if isinstance(schema, Mapping) and level <= SHOWN_LEVELS else ():
+        yield from _members(each.get("items"), level)
+        for name, field in each.get("properties", {}).items():
+            limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
+            notes = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits])
+            yield "  " * level + _parameter(name, each) + (f"  # {notes}" if notes else "")
+            yield from _members(field, level + 1)
+
+
+_LIMITS: Final = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "pattern")
