@@ -193,6 +193,7 @@ class HandlerFailed(PeerError):
         self.error_text = error_text  # its text, up to 4,096 characters
         self.agent_id = agent_id  # the id of the handler's agent
         self.is_expected = is_expected  # the function lists the error in ``raises``, so it counts against no agent
+        self._details = b""  # those of ``ExpectedError``
 
     def __reduce__(self) -> tuple[type[HandlerFailed], tuple[str, str, int | None, bool]]:
         return type(self), (self.error_type, self.error_text, self.agent_id, self.is_expected)
@@ -258,8 +259,9 @@ class ExpectedError(Exception):
     the tree.
     """
 
-    def __init__(self, error_type: str, error_text: str) -> None:
+    def __init__(self, error_type: str, error_text: str, details: bytes = b"") -> None:
         super().__init__(f"{error_type}: {error_text}")
+        self.details = details  # from which a caller that knows the class makes the error again
         self.error_type = error_type
         self.error_text = error_text
 

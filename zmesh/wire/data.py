@@ -214,6 +214,13 @@ class _Failure(msgspec.Struct, array_like=True):
     error_text: str
 
 
+MAX_FAILURE_DETAILS_BYTES: Final = 64 * 1024
+
+
+class _DetailedFailure(_Failure):
+    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]  # of an error that a function lists
+
+
 encode = msgspec.msgpack.Encoder().encode
 _frame_decoder = msgspec.msgpack.Decoder(ReceivedFrame)
 _topic_decoder = LateDecoder(_ReceivedTopicFrame)
@@ -221,6 +228,7 @@ _terms_decoder = LateDecoder(_ReceivedTopicFrameWithTerms)
 _TERMS_HEADER: Final = 0x90 + len(TopicFrameWithTerms.__struct_fields__)  # of an array with terms
 _version_decoder = LateDecoder(_Versioned)
 _failure_decoder = LateDecoder(_Failure)
+_details_decoder = LateDecoder(_DetailedFailure)
 _AGED_HEADER: Final = bytes([0x90 + len(Frame.__struct_fields__) + 1])  # an array with one more element
 
 
@@ -322,9 +330,18 @@ def terms_of(frame: TopicFrame) -> BroadcastTerms | None:
     return frame.terms if isinstance(frame, TopicFrameWithTerms) else None
 
 
-def encode_failure(error_type: str, error_text: str) -> bytes:
+def encode_failure(error_type: str, error_text: str, details: bytes = b"") -> bytes:
     """Encode the payload of a FAILURE record. The text is truncated to 4,096 characters."""
-    return encode(_Failure(encodable(error_type[:200]), encodable(error_text[:4096])))
+    texts = encodable(error_type[:200]), encodable(error_text[:4096])
+    return encode(_DetailedFailure(*texts, details) if details else _Failure(*texts))
+
+
+def failure_details(payload: bytes) -> bytes:
+    """The details in the payload of a FAILURE record; empty if it has none."""
+    try:
+        return _details_decoder.decode(payload).details
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return b""
 
 
 def encodable(text: str) -> str:
@@ -628,11 +645,30 @@ class InventoryNews(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     """Tells another holder of the authority that the sender has issued something, so that it asks."""
 
 
+class WantTurns(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
+    """``from_agent`` can use so many more turns of ``agent``, and gives ``unused`` ones back (docs/spec/14)."""
+
+    agent: _AgentId
+    from_agent: _AgentId
+    turns: _Number
+    priority: _Priority
+    unused: _Number
+
+
+class TurnNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
+    """``agent`` keeps a place for the next request of ``to_agent``."""
+
+    agent: _AgentId
+    to_agent: _AgentId
+
+
 NodeNote = (
     AskOutcome
     | OutcomeNote
     | RefusalNote
     | PaceNote
+    | WantTurns
+    | TurnNote
     | AskMessageReport
     | MessageReport
     | AskPolicy
