@@ -87,7 +87,7 @@ def _main(argv: Sequence[str] | None) -> int:
     choice = choose(NodeChoice, NODE_SETTINGS, parser.parse_args(argv))
     config = choice.network_config()
     with stop_on_signals() as stop:
-        offers = [offer for spec in dict.fromkeys(choice.agent) for offer in load_offers(spec)]
+        offers = [offer for spec in choice.agent for offer in load_offers(spec)]
         console = Console(sys.stdout, as_json=choice.json, lost=lambda _: stop.set(), is_log=True)
         with logging_to(console, choice.log_level):
             zmesh.run(_run(config, offers, _server_settings(choice), console, stop))
