@@ -164,7 +164,7 @@ class Session:
         if told.op == "published":
             return told.group is None or self.caller.may(Act.SUBSCRIBE, told.group)
         is_watched = told.op == "value" and told.id in self._watches and bool(told.seen or told.other)
-        return not is_watched or self.caller.may(Act.READ, told.key)
+        return not is_watched or self._state.may_read(told.key)
 
     def withdraw(self) -> None:
         """Stop choosing the client's agent by capability, and in queues, while the client is disconnected."""

@@ -911,6 +911,7 @@ class WatchClient:
                 if isinstance(changes, NetworkError):
                     raise changes
                 watch.waiting -= len(changes)
+                self._check(Txn((), (watched,)))  # a new policy may be here before the member has it
                 yield changes
         finally:
             if self._watches.pop(number, None) is not None and watch.node_id:
