@@ -1,5 +1,7 @@
 """The public names of ``zmesh``."""
 
+from zmesh.blocking.client import BlockingClient, connect
+from zmesh.blocking.remotes import BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.config import NetworkConfig, Timings
 from zmesh.coordinator.coordination import Coordination, Holder
 from zmesh.coordinator.coordinator import Unfinished
@@ -99,6 +101,10 @@ __all__ = [
     "AgentNetwork",
     "AgentNode",
     "AuthorityMember",
+    "BlockingClient",
+    "BlockingNamedRemote",
+    "BlockingRemote",
+    "BlockingRemoteStream",
     "CallOptions",
     "Capability",
     "Choice",
@@ -198,6 +204,7 @@ __all__ = [
     "__version__",
     "back_up_state",
     "back_up_strong_state",
+    "connect",
     "event_loop_name",
     "function",
     "once",

@@ -98,7 +98,7 @@ class AgentNetwork:
         # The settings of this node.
         self.config = _checked(config) if config is not None else NetworkConfig()
         self._node: Node | None = None
-        self._functions = Functions(lambda: self._own, partial(Context, self))
+        self._functions = Functions(lambda: self._own, partial(Context, self), self)
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)

@@ -84,6 +84,7 @@ DRAIN_TIMEOUT_S: Final = 5.0
 SETTLING_HEARTBEATS: Final = 2  # the first heartbeat after a change may be lost with its connection
 MAX_INVITATION_ADDRESSES: Final = 16
 MAX_NEIGHBOURS: Final = 8  # on this machine, dialled at the start. One is enough, but some may be shutting down
+NEIGHBOUR_S: Final = 1.0  # for a node of this machine to answer
 JOIN_PATIENCE_S: Final = 3.0  # how long join_network waits for a given address; discovery continues after it
 ANSWERS: Final = (  # incidents that prove that a node answered
     IncidentKind.REFUSED_BY_PEER,
@@ -513,6 +514,13 @@ class Node:
         neighbours = [node for node in self.credentials.neighbours() if node.node_id != self.record.node_id]
         for neighbour in neighbours[:MAX_NEIGHBOURS]:
             self.control.dial([parse_peer_address(address) for address in neighbour.addresses], persistent=False)
+
+    async def meet_neighbours(self) -> None:
+        """For a node that is alone: meet a node that has started on this machine since ``PeerCache`` has looked."""
+        if self.startup_peers.are_met() and self.credentials.neighbours():
+            self._dial_neighbours()
+            with suppress(RequestTimeout):
+                await self.registry.wait_for_others(self.plane.runtime.patient(NEIGHBOUR_S))
 
     def _take_incident(self, incident: Incident) -> None:
         if incident.kind == IncidentKind.FOREIGN_MESH:

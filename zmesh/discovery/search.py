@@ -19,6 +19,7 @@ from zmesh.discovery.addresses import (
     watch_addresses,
 )
 from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.lazy import load
 from zmesh.process.tasks import Tasks
 
 if TYPE_CHECKING:
@@ -166,7 +167,8 @@ class Discovery:
         self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=way, reason=reason)
 
     def _make_mdns(self) -> MdnsDiscovery:
-        from zmesh.discovery.mdns import MdnsDiscovery  # slow to import, and not every node needs it
+        load("zmesh.discovery.mdns")  # slow to import, and not every node needs it
+        from zmesh.discovery.mdns import MdnsDiscovery
 
         return MdnsDiscovery(
             mesh_id=self._own.mesh_id,

@@ -5,7 +5,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Coroutine, Generator, Iterable
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Sequence,
+)
 from contextlib import aclosing
 from types import MethodType
 from typing import Any, Final, Generic, ParamSpec, TypedDict, TypeVar
@@ -23,6 +32,7 @@ from zmesh.model import Capability, Choice, MessagePriority
 
 P = ParamSpec("P")
 R = TypeVar("R")
+Positional = tuple[Any, ...] | bytes  # or all arguments, which a blocking remote has packed in its own thread
 MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
 REQUEST_OPTIONS: Final = ("timeout_s", "priority", "idempotent", "hedge_after_s", "idle_timeout_s", "on_progress")
 STREAM_OPTIONS: Final = ("timeout_s", "priority", "idempotent", "idle_timeout_s", "on_progress", "ahead", "resume")
@@ -77,8 +87,13 @@ class BaseRemote:
         self._of_request = {option: given[option] for option in REQUEST_OPTIONS if option in given}
         self._of_stream = {option: given[option] for option in STREAM_OPTIONS if option in given}
 
-    async def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        names = await self._names() if args and self._signature is None else []
+    async def _pack(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
+        if isinstance(args, bytes):
+            return args
+        return self._pack_known(args, kwargs, await self._names() if args and self._signature is None else ())
+
+    def _pack_known(self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str]) -> bytes:
+        """Any thread may call this. ``names`` are the parameters of a function that is known by its name alone."""
         try:
             if self._signature is not None:
                 return self._signature.pack_arguments(args, kwargs)
@@ -102,7 +117,7 @@ class BaseRemote:
             raise catalog.unknown(self.name)
         raise UsageError(f"no worker of {self.name} has told its parameters: pass the arguments by name")
 
-    async def _answer(self, to: int | Capability, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         payload = await self._pack(args, kwargs)
         agent = self._functions.agent or self._functions.caller()
         try:
@@ -111,7 +126,7 @@ class BaseRemote:
             raise self._explained(error, to) from None
         return self._read(answer.payload)
 
-    async def _items(self, to: int | Capability, args: tuple[Any, ...], kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
+    async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
         payload = await self._pack(args, kwargs)
         try:
             async with self._functions.caller().stream(to, payload, **self._of_stream) as items:
@@ -120,7 +135,7 @@ class BaseRemote:
         except (HandlerFailed, UnknownAgent) as error:
             raise self._explained(error, to) from None
 
-    async def _whole(self, to: int | Capability, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    async def _whole(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         """The result of a call, or the list of a stream's items."""
         if self._signature is not None and self._signature.is_stream:
             return [item async for item in self._items(to, args, kwargs)]
@@ -160,7 +175,7 @@ class BaseRemote:
         finally:
             await _cancelled([feeder, *unread])
 
-    async def _all(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
         await self._functions.node().startup_peers.wait_for_news()
         catalog = self._functions.catalog
         workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any, Protocol
+from weakref import WeakSet
 
 from zmesh.config import NetworkConfig
 from zmesh.errors import UsageError
@@ -14,6 +16,13 @@ from zmesh.messaging.agent import Agent, Messenger
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, StartupPeers
+
+_in_thread = threading.local()
+
+
+def is_serving_here() -> bool:
+    """Whether a node whose event loop runs in this thread serves functions."""
+    return any(functions._servers for functions in getattr(_in_thread, "serving", ()))
 
 
 class NodeParts(Protocol):
@@ -29,9 +38,9 @@ class NodeParts(Protocol):
 class Functions:
     """The functions that one network serves, and the agent by which it calls those of the mesh."""
 
-    def __init__(self, node: Callable[[], NodeParts], context: MakeContext) -> None:
+    def __init__(self, node: Callable[[], NodeParts], context: MakeContext, network: object) -> None:
         """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
-        self.node, self._context = node, context
+        self.node, self._context, self._network = node, context, network
         self.agent: Agent | None = None  # the caller, from the first call on
         self._catalog: Catalog | None = None
         self._servers: dict[int, Server] = {}  # by agent
@@ -69,7 +78,7 @@ class Functions:
             marks.concurrency if concurrency is None else concurrency,
             marks.raises,
         )
-        server = Server(function, marks, node.config.max_message_bytes, self._context)
+        server = Server(function, marks, node.config.max_message_bytes, self._context, self._network)
         handlers = node.config.handler_concurrency + (marks.concurrency or 0)  # calls that wait count as handlers
         handler: Any = server  # it takes the messages that a mailbox really has, not any ``AgentMessage``
         agent = node.messenger.register(
@@ -77,6 +86,7 @@ class Functions:
         )
         self._servers = {each: known for each, known in self._servers.items() if each in node.plane.mailboxes}
         self._servers[agent.agent_id] = server
+        vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
 
     def close(self) -> None:

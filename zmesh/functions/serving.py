@@ -36,7 +36,9 @@ MakeContext = Callable[[ReceivedMessage, Threads], CallContext]
 class Server:
     """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served."""
 
-    def __init__(self, function: Callable[..., Any], marks: Marks, most_bytes: int, context: MakeContext) -> None:
+    def __init__(
+        self, function: Callable[..., Any], marks: Marks, most_bytes: int, context: MakeContext, network: object
+    ) -> None:
         self._function = function
         self._signature = signature = Signature(function, marks.name)
         self.name: str = signature.name
@@ -45,7 +47,7 @@ class Server:
         self._description = msgspec.json.encode(info)
         self.metadata = {MARK_KEY: hash_of(self._description)}
         self.places = Places(marks.concurrency) if marks.concurrency else None
-        self.threads = Threads(asyncio.get_running_loop(), self.name, marks.concurrency or THREADS)
+        self.threads = Threads(asyncio.get_running_loop(), self.name, marks.concurrency or THREADS, network)
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._is_plain = not (is_coroutine_function(function) or _is_async_generator_function(function))
         if is_resumable(function):

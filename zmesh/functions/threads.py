@@ -17,8 +17,22 @@ from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, Final
+from weakref import WeakSet
 
 IDLE_S: Final = 10.0  # without a job, after which a thread ends
+# Within a plain function: the network that serves it, and the future that is cancelled with its call.
+SERVED: Final[contextvars.ContextVar[tuple[object, asyncio.Future[Any]] | None]] = contextvars.ContextVar(
+    "zmesh_served", default=None
+)
+_told: Final[WeakSet[asyncio.Future[Any]]] = WeakSet()  # by ``check_cancelled``
+
+
+def check_cancelled() -> None:
+    """Raise ``CancelledError`` in a plain function whose call is cancelled. As in a task, that happens only once."""
+    served = SERVED.get()
+    if served is not None and served[1].cancelled() and served[1] not in _told:
+        _told.add(served[1])
+        raise asyncio.CancelledError
 
 
 class Job:
@@ -36,9 +50,10 @@ class Job:
         self.work, self.context, self.future, self.ended = work, context, future, ended
         self.outcome: tuple[Any, BaseException | None] = None, None
 
-    def run(self) -> None:
+    def run(self, network: object) -> None:
         """Do the work, unless nobody waits for it any more."""
         if not self.future.done():
+            self.context.run(SERVED.set, (network, self.future))
             try:
                 self.outcome = self.context.run(self.work), None
             except BaseException as error:  # noqa: BLE001  # it is for the task that waits
@@ -55,8 +70,8 @@ class Job:
 class Threads:
     """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each job at once instead."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, limit: int) -> None:
-        self.loop, self._name, self._limit = loop, name, limit
+    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, limit: int, network: object = None) -> None:
+        self.loop, self._name, self._limit, self.network = loop, name, limit, network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
         self._jobs: deque[Job] = deque()
         self._posted: deque[Callable[[], None]] = deque()
@@ -74,7 +89,7 @@ class Threads:
         """Call ``work`` with this task's context variables. The loop calls ``ended`` then, even if none waits."""
         job = Job(work, contextvars.copy_context(), self.loop.create_future(), ended)
         if self.is_simulated:
-            job.run()
+            job.run(self.network)
             self.loop.call_soon(job)
             return job.future
         self._jobs.append(job)
@@ -150,7 +165,7 @@ class Threads:
                 return
             if jobs and not self._is_waking:
                 self._wake()
-            job.run()
+            job.run(self.network)
             self.post(job)
 
     def _rest(self, bell: threading.Lock) -> bool:
@@ -187,7 +202,7 @@ class Lane:
         """Call ``work`` after all earlier steps."""
         job = Job(work, self._context, self._threads.loop.create_future(), None)
         if self._threads.is_simulated:
-            job.run()
+            job.run(self._threads.network)
             self._threads.loop.call_soon(job)
         else:
             self._steps.put(job)
@@ -201,5 +216,5 @@ class Lane:
 
     def _work(self) -> None:
         while (job := self._steps.get()) is not None:
-            job.run()
+            job.run(self._threads.network)
             self._threads.post(job)

@@ -19,10 +19,11 @@ from zmesh.process.threads import new_runner
 __all__ = ["LoopThread", "called_back", "event_loop_name", "finished", "run"]
 
 T = TypeVar("T")
-LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.")  # modules that do not belong to the user's program
+# modules that do not belong to the user's program
+LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
 
 
-def _new_event_loop() -> Callable[[], asyncio.AbstractEventLoop] | None:
+def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
     except ImportError:  # an extra: zmesh-agents[uvloop]
@@ -44,7 +45,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
     termination = _Termination()
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         handled_signals.add(signal.SIGINT)  # asyncio will handle it
-    with new_runner(_new_event_loop()) as runner:
+    with new_runner(loop_factory()) as runner:
         try:
             return runner.run(termination.watch(main))
         except asyncio.CancelledError:
@@ -54,13 +55,13 @@ def run(main: Coroutine[Any, Any, T]) -> T:
         except InternalError:
             raise
         except NetworkError as error:
-            error.__traceback__ = _own_lines(error.__traceback__)
+            error.__traceback__ = own_lines(error.__traceback__)
             raise
         finally:
             handled_signals.clear()
 
 
-def _own_lines(trace: TracebackType | None) -> TracebackType | None:
+def own_lines(trace: TracebackType | None) -> TracebackType | None:
     """Remove the frames of libraries: the line that called zmesh says more than the lines inside zmesh."""
     own = []
     while trace is not None:
@@ -171,7 +172,7 @@ class _Termination:
 
 def event_loop_name() -> str:
     """The event loop that ``run`` uses: ``"uvloop"`` or ``"asyncio"``."""
-    return "asyncio" if _new_event_loop() is None else "uvloop"
+    return "asyncio" if loop_factory() is None else "uvloop"
 
 
 async def outcome(work: asyncio.Future[T]) -> T:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from zmesh.errors import UsageError
+from zmesh.lazy import load
 from zmesh.security.keys import HoldsSecrets
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class TlsCertificate(HoldsSecrets, Struct, frozen=True):
     @classmethod
     def generate(cls) -> TlsCertificate:
         """Takes some 50 ms the first time, for the import. Raises ``ImportError``."""
+        load("cryptography.x509")
         from cryptography import x509
         from cryptography.hazmat.primitives import hashes, serialization
         from cryptography.hazmat.primitives.asymmetric import ec

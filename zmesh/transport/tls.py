@@ -17,7 +17,7 @@ import socket
 import ssl
 import struct
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from io import BytesIO
@@ -683,6 +683,7 @@ class TlsConnection:
 
 async def _place_of(family: int, host: str, port: int) -> Any:
     """Resolve the address for ``connect``. Raises ``OSError``."""
+    found: Sequence[tuple[Any, ...]]
     try:
         found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:

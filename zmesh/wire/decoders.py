@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
 from typing import Any, Generic, TypeVar, overload
 
 import msgspec
@@ -20,7 +19,8 @@ class LateDecoder(Generic[T]):
     def __init__(self: LateDecoder[Any], kind: object, dec_hook: Callable[[type, Any], Any] | None = None) -> None: ...
     def __init__(self, kind: object, dec_hook: Callable[[type, Any], Any] | None = None) -> None:
         self._kind, self._hook = kind, dec_hook
+        self.decode: Callable[[bytes | memoryview | msgspec.Raw], T] = self._decode_first
 
-    @cached_property
-    def decode(self) -> Callable[[bytes | bytearray | memoryview | msgspec.Raw], T]:
-        return msgspec.msgpack.Decoder(self._kind, dec_hook=self._hook).decode
+    def _decode_first(self, data: bytes | memoryview | msgspec.Raw) -> T:
+        self.decode = msgspec.msgpack.Decoder(self._kind, dec_hook=self._hook).decode
+        return self.decode(data)

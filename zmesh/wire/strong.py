@@ -100,7 +100,7 @@ def _check_entries(message: Append) -> None:
 
 COMMAND_BYTES: Final = 1024 * 1024  # one entry of the log
 
-_command_decoder: Final = LateDecoder(Command)
+_command_decoder: Final[LateDecoder[Command]] = LateDecoder(Command)
 
 
 def encode_command(command: Command) -> bytes:
@@ -345,8 +345,8 @@ StrongMessage = (
     | StrongRefused
 )
 
-_strong_decoder: Final = LateDecoder(StrongMessage)
-_result_decoder: Final = LateDecoder(Result)
+_strong_decoder: Final[LateDecoder[StrongMessage]] = LateDecoder(StrongMessage)
+_result_decoder: Final[LateDecoder[Result]] = LateDecoder(Result)
 _piece_decoder: Final = LateDecoder(Piece)
 
 
