@@ -27,7 +27,7 @@ from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal, machine_of
 from zmesh.security.administration import holders
-from zmesh.security.inventory import Inventory, InventoryListing
+from zmesh.security.inventory import FOUNDER, Inventory, InventoryListing
 from zmesh.security.policy.rules import Act
 from zmesh.security.reach import Reach, Unreached
 from zmesh.wire.data import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
@@ -71,6 +71,8 @@ class MeshInventory:
         )
         met = {*inventory.own, *(machine_of(record.node_id) for record in asked)}
         off = {each.name for each in listing.expected(now_ms) if each.has_authority and each.name not in met}
+        if not (off or asked or self._is_holder()):
+            off = {FOUNDER}
         unreached = (*filter(None, verdicts), *(Unreached(name, "off", "off or cut off") for name in sorted(off)))
         reached = tuple(record.node_id for record, verdict in zip(asked, verdicts, strict=True) if verdict is None)
         return InventoryListing(machines, listing.invitations, Reach(reached, unreached))

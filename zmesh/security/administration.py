@@ -30,7 +30,7 @@ from zmesh.security.certificates import (
     show_time,
 )
 from zmesh.security.inventory import Inventory, InvitationStatus, named_roles, names_of, role_warnings, users_by_label
-from zmesh.security.inventory_file import InventoryRecords, label_of
+from zmesh.security.inventory_file import LABEL_DIGITS, InventoryRecords
 from zmesh.security.keys import parse_fingerprint, show_fingerprint
 from zmesh.security.policy.file import MAX_PROBLEMS, PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.observed import join_texts, split_text, texts_of
@@ -154,12 +154,12 @@ class Administration:
 
     def withdraw(self, which: str, now_ms: int) -> Outcome:
         """Withdraw an invitation of any holder of the authority, by its id or its join string."""
-        label = label_of(parse_join_string(which).invitation_id) if PREFIX in which else which.strip().lower()
+        label = parse_join_string(which).label if PREFIX in which else which.strip().lower()
         listed = self._invitations(self._records(now_ms), now_ms)
         found = next((each for each in listed if each.id == label), None)
         if found is None:
             there = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
-            shown = label[: 2 * len(label_of(bytes(16)))]  # it may be a part of a secret
+            shown = label[: 2 * LABEL_DIGITS]  # it may be a part of a secret
             raise UnknownNode(f"no invitation {shown!r} is known here (open ones: {there})")
         return self._withdraw([found], Outcome(()), now_ms)
 

@@ -34,7 +34,7 @@ from zmesh.security.certificates import (
     parse_join_string,
 )
 from zmesh.security.encrypt import EncryptedFiles
-from zmesh.security.inventory import Inventory, InventoryListing, InvitationStatus, Machine
+from zmesh.security.inventory import Inventory, InventoryListing, InvitationStatus, Machine, warnings_about
 from zmesh.security.keys import NodeKeys, fingerprint_of
 from zmesh.security.keystore import (
     RENEW_AHEAD_MS,
@@ -52,7 +52,7 @@ from zmesh.security.policy.file import PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.policy.rules import Act, Actor, Grant, Party, Policy
 from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, is_named, parse_sentence
-from zmesh.security.reach import Reach, Unreached
+from zmesh.security.reach import Reach, Unreached, some_of
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Unsealed
 from zmesh.security.tls_certificates import WebAuthority
@@ -143,4 +143,6 @@ __all__ = [
     "parse_sentence",
     "read_policy",
     "revocations",
+    "some_of",
+    "warnings_about",
 ]

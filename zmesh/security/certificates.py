@@ -441,6 +441,11 @@ class Invitation(HoldsSecrets, Struct, frozen=True, kw_only=True):
     secret: bytes  # 32 bytes
     expires_ms: int  # by the authority's clock
 
+    @property
+    def label(self) -> str:
+        """Its id in lists and in the audit log, which is no secret."""
+        return label_of(self.invitation_id)
+
 
 class EnrolRequest(Struct, frozen=True):
     """The request of a joining machine: its name and keys, and the proof that it has the invitation.

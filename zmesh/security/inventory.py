@@ -6,7 +6,7 @@ So a directory of an earlier version, which lacks that file, shows what it has.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,18 +18,19 @@ from msgspec.structs import replace
 from zmesh.config import nearest
 from zmesh.core.rulings import FINGERPRINT_BYTES, KeyNames, Standing
 from zmesh.core.trust import AUTHORITY_ROLE, CertificateRefused
-from zmesh.errors import ProtocolViolation
+from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.amendments import RoleChanges
 from zmesh.security.certificates import Authority, AuthorityStore, is_genuine, prove
 from zmesh.security.inventory_file import InventoryFile, InventoryRecords, InvitationEntry, MachineEntry, combined
 from zmesh.security.keys import show_fingerprint
 from zmesh.security.policy.file import PolicyError, read_policy
 from zmesh.security.policy.observed import texts_of
-from zmesh.security.reach import Reach, Unreached
+from zmesh.security.reach import Reach, Unreached, some_of
 from zmesh.security.rulings import Rulings, machine_certificate, signer_of
 
 # part of what is signed, so that a signature for another purpose is not valid here
 CONTEXT: Final = b"zmesh inventory 1\0"
+FOUNDER: Final = "the machine that founded the mesh"  # no ruling names it until it has given a share
 PAGE_BYTES: Final = 12_000  # with a signature and a certificate, a page is one record
 
 
@@ -143,7 +144,18 @@ class Inventory:
         """The listing of a machine that cannot ask the other holders of the authority, for this reason."""
         listing = self.listing(now_ms)
         holders = [each.name for each in listing.expected(now_ms) if each.has_authority and each.name not in self.own]
+        if not (holders or self._is_founding):
+            holders = [FOUNDER]
         return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in holders)))
+
+    def untold(self, concerns: Callable[[str], bool], now_ms: int, why: str) -> Reach:
+        """The reach of a decision that was only stored on this machine, for this reason."""
+        names: dict[str, None] = {}
+        with suppress(KeystoreError):  # the decision is made, whatever else is damaged
+            names = dict.fromkeys(self.rulings.members())
+            names = dict.fromkeys(each.name for each in self.listing(now_ms, warns=False).expected(now_ms))
+        others = [name for name in names if name not in self.own and concerns(name)]
+        return Reach(tuple(self.own)[:1], tuple(Unreached(name, "not_asked", why) for name in others))
 
     def warnings_of(self, roles: Sequence[str]) -> tuple[str, ...]:
         """A sentence for each of these roles that the policy does not name."""
@@ -281,3 +293,12 @@ def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[s
         for role in roles
         if role not in named
     )
+
+
+def warnings_about(machines: Iterable[Machine]) -> list[str]:
+    """Each warning of these machines once, with the machines that it is about."""
+    names: dict[str, list[str]] = {}
+    for machine in machines:
+        for warning in machine.warnings:
+            names.setdefault(warning, []).append(machine.name)
+    return [f"{some_of(found)}: {warning}" for warning, found in names.items()]
