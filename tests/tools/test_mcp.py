@@ -17,6 +17,7 @@ from typing import Any, Self
 import pytest
 
 import zmesh.gateway.assistant
+from tests.gateway.shop import label
 from tests.tools.programs import (
     PATIENCE_S,
     Program,
@@ -334,3 +335,21 @@ sys.exit(assistant.main(sys.argv[1:]))
             timeout=PATIENCE_S,
         )
         assert (b"no route" in ended.stderr) is is_logged
+
+
+@pytest.mark.slow
+def test_the_protocol_s_own_client_calls_a_function_of_another_process(machines: tuple[Path, Path]) -> None:
+    mcp = pytest.importorskip("mcp")
+    program, *arguments = command("zmesh", "mcp", "--as", "buyer", "--functions", "lab*, missing")
+    home = machines[0]
+
+    async def steps() -> None:
+        server = mcp.StdioServerParameters(command=program, args=arguments, env=environment(home), cwd=str(home))
+        async with asyncio.timeout(PATIENCE_S), zmesh.AgentNetwork(config_of(home, node_id="desk/shop")) as shop:
+            async with mcp.Client(server) as client, client.listen(tools_list_changed=True) as changes:
+                assert "label" not in {tool.name for tool in (await client.list_tools()).tools}
+                await shop.serve(label)
+                await anext(changes)
+                assert (await client.call_tool("label", {"name": "yes"})).structured_content["name"] == "yes"
+
+    asyncio.run(steps())
