@@ -77,6 +77,12 @@ async def test_a_function_answers_in_the_encoding_of_its_call(desk):
 
 
 @at_desk
+async def test_a_function_can_be_sent_its_arguments_durably(desk):
+    token = await open_shop(desk)
+    assert (await desk.call("POST", "/v1/send/label?durable=true&until=handled", token, b'{"name": "a"}'))[0] == 202
+
+
+@at_desk
 async def test_wrong_arguments_expected_errors_and_crashes_have_their_own_statuses(desk):
     token = await open_shop(desk)
     for body, status, fields in (

@@ -345,11 +345,15 @@ def test_the_protocol_s_own_client_calls_a_function_of_another_process(machines:
 
     async def steps() -> None:
         server = mcp.StdioServerParameters(command=program, args=arguments, env=environment(home), cwd=str(home))
-        async with asyncio.timeout(PATIENCE_S), zmesh.AgentNetwork(config_of(home, node_id="desk/shop")) as shop:
-            async with mcp.Client(server) as client, client.listen(tools_list_changed=True) as changes:
-                assert "label" not in {tool.name for tool in (await client.list_tools()).tools}
-                await shop.serve(label)
-                await anext(changes)
-                assert (await client.call_tool("label", {"name": "yes"})).structured_content["name"] == "yes"
+        async with (
+            asyncio.timeout(PATIENCE_S),
+            zmesh.AgentNetwork(config_of(home, node_id="desk/shop")) as shop,
+            mcp.Client(server) as client,
+            client.listen(tools_list_changed=True) as changes,
+        ):
+            assert "label" not in {tool.name for tool in (await client.list_tools()).tools}
+            await shop.serve(label)
+            await anext(changes)
+            assert (await client.call_tool("label", {"name": "yes"})).structured_content["name"] == "yes"
 
     asyncio.run(steps())

@@ -21,7 +21,7 @@ import msgspec
 
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UsageError
 from zmesh.gateway.function_tools import as_tools, described_tool, progress_to, result_of, structured, summary_of
-from zmesh.gateway.functions import chosen, function_named, functions_for, is_hidden, with_nearest
+from zmesh.gateway.functions import about, chosen, function_named, functions_for, is_hidden, with_nearest
 from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult
 from zmesh.gateway.memberships import OFFER, GroupPaused, Memberships
 from zmesh.gateway.nesting import for_json
@@ -355,9 +355,9 @@ class Assistant:
         rights = rights or Rights(network, Door.MCP)
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
         able = [self._name] if rights.may(OFFER, self._name) else []
-        about = {"kind": "assistant"} | ({"token": rights.name} if rights.name else {})
+        metadata = {"kind": "assistant"} | ({"token": rights.name} if rights.name else {})
         # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
-        agent = await network.register_agent(agent_id, able, self._take, about, overflow=Overflow.FAIL)
+        agent = await network.register_agent(agent_id, able, self._take, metadata, overflow=Overflow.FAIL)
         memberships = Memberships(rights, agent, self.tasks, lambda _: self.inbox.sift(self._memberships.hears))
         self._entered = rights, memberships
         if able:
@@ -442,7 +442,7 @@ class Assistant:
         nodes = {node.node_id: node for node in network.registry.nodes()}
         return [
             {"id": agent.agent_id, "can": list(agent.capabilities), "on": agent.node_id}
-            | ({"says_of_itself": dict(agent.metadata)} if agent.metadata else {})
+            | about(agent)
             | ({"you": True} if agent.agent_id == own.agent_id and agent.node_id == network.node_id else {})
             for agent in network.registry.agents()
             if nodes[agent.node_id].status is NodeStatus.ACTIVE and not is_hidden(self._rights, agent)

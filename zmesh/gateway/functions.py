@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 MARK: Final = "function"  # the key in the metadata of an agent that serves one
 ASK: Final = "ask"
 ALL_KNOWN: Final = "; capabilities known: "  # in the registry's error
+ALONE: Final = " (this node has met no other one)"
 MOST_PROGRESS: Final = 100  # reports that wait for a slow reader; then the oldest are dropped
 MOST_NAMED: Final = 10  # functions in the text of an error
 
@@ -37,6 +38,13 @@ def is_hidden(rights: Rights, agent: AgentNode | None) -> bool:
     return name is not None and not rights.may(ASK, name)
 
 
+def about(agent: AgentNode) -> dict[str, object]:
+    """An agent's metadata for an assistant. It stands apart, because it could have keys such as ``id``."""
+    own = {key: value for key, value in agent.metadata.items() if key != MARK or _served_by(agent) is None}
+    told: dict[str, object] = {"is_function": True} if _served_by(agent) else {}
+    return told | ({"says_of_itself": own} if own else {})
+
+
 def _served_by(agent: AgentNode | None) -> str | None:
     return agent.capabilities[0] if agent is not None and MARK in agent.metadata and agent.capabilities else None
 
@@ -45,7 +53,11 @@ def function_at(network: AgentNetwork, to: int | Capability) -> str | None:
     """The name of the function that a destination stands for; None for a handler of bytes."""
     if isinstance(to, int):
         return _served_by(network.registry.agent(to))
-    return to.name if any(_served_by(each) == to.name for each in network.registry.agents(capability=to.name)) else None
+    try:
+        first, _, _ = network.registry.capable(to.name)[0]  # ``agents`` would look at all agents, for each request
+    except UnknownAgent:
+        return None
+    return to.name if _served_by(network.registry.agent(first)) == to.name else None
 
 
 def chosen(network: AgentNetwork, name: str, choice: Choice | None = None, key: str = "") -> Capability:
@@ -97,7 +109,8 @@ def explained(rights: Rights, capability: str, error: NetworkError) -> NetworkEr
     known = {name for agent in there for name in agent.capabilities}
     if capability in known and ALL_KNOWN not in str(error):  # it says why its agents get no work
         return error
-    return UnknownAgent(f"no active agent has the capability {capability!r:.200}{_advice(rights, capability, known)}")
+    advice = _advice(rights, capability, known) + (ALONE if rights.network.registry.has_met_nobody else "")
+    return UnknownAgent(f"no active agent has the capability {capability!r:.200}{advice}")
 
 
 def _served(rights: Rights) -> set[str]:
