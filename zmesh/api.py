@@ -48,9 +48,10 @@ from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.messages import StoredDeadLetters, once
 from zmesh.messaging.groups.publishing import Retention
 from zmesh.messaging.handlers import resumable
+from zmesh.messaging.requester import RequestOptions
 from zmesh.messaging.requests import without_deadline
 from zmesh.messaging.routing import RouteInfo
-from zmesh.messaging.streams import RequestOptions, Stream
+from zmesh.messaging.streams import Stream
 from zmesh.messaging.why import Explanation, NodeAccount, why_in_journal
 from zmesh.model import (
     AgentMessage,

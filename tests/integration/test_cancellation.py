@@ -188,7 +188,7 @@ async def test_nobody_cancels_the_requests_of_another_node(home: Path) -> None:
         own = asyncio.create_task(eight.request(9, b"of c"))
         await until(lambda: len(handler.begun) == 2, "both run")
         link = link_of(c, "b")
-        (route,) = [pending[2] for pending in link.requests.values()]
+        (route,) = [pending.route for pending in link.requests.values()]
         for named in range(number + 10):
             if named not in link.requests:
                 link.append_about(Kind.CANCEL, route, named)

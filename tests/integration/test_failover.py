@@ -20,7 +20,7 @@ from tests.integration.processes import ROOT, start
 from tests.integration.test_agents import simulate
 from tests.integration.test_routing import FIRST, WORK, Workers, ask, known
 from zmesh import Capability, Choice
-from zmesh.messaging.routing import CapabilityRequester
+from zmesh.messaging.requester import Requester, Terms
 from zmesh.testing import Place, inspect_node
 
 
@@ -84,12 +84,12 @@ async def test_a_request_that_is_not_idempotent_is_given_to_nobody_else(home: Pa
 @in_loop
 async def test_without_the_rule_it_would_be_given_to_another(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Who takes every request for an idempotent one is noticed: a handler may have run twice."""
-    request = CapabilityRequester.request
+    ask_any = Requester.ask_any
 
-    def forgetful(self: CapabilityRequester, *arguments: Any, **given: Any) -> Awaitable[zmesh.AgentMessage]:
-        return request(self, *arguments, **(given | {"idempotent": True}))
+    def forgetful(self: Requester, to: Capability, data: bytes, _: Terms, *rest: Any) -> Awaitable[zmesh.AgentMessage]:
+        return ask_any(self, to, data, Terms(idempotent=True), *rest)
 
-    monkeypatch.setattr(CapabilityRequester, "request", forgetful)
+    monkeypatch.setattr(Requester, "ask_any", forgetful)
     result, _, runs = await killed_in_flight(home, idempotent=False)
     assert result == [FIRST + 1]
     assert runs == 1

@@ -40,8 +40,9 @@ class Bench:
     def ask(self, which: int, timeout_s: float) -> None:
         outbox = self.routes[which].outbox
         number, outbox.next_record = outbox.next_record, outbox.next_record + 1
-        future = self.requests.expect(self.routes[which], number, timeout_s)
-        self.open.append((self.now + timeout_s, which, number, future))
+        request = self.requests.expect(self.routes[which], timeout_s)
+        outbox.add_large_request(request, number)
+        self.open.append((self.now + timeout_s, which, number, request.future))
 
     def answer(self, index: int) -> None:
         if self.open:
@@ -53,7 +54,7 @@ class Bench:
     def forget(self, index: int) -> None:
         if self.open:
             _, which, number, _ = self.open.pop(index % len(self.open))
-            self.requests.give_up(self.routes[which].outbox, number)
+            self.requests.give_up(self.routes[which].outbox.requests[number])
 
     def advance(self, by: float) -> None:
         self.now += by

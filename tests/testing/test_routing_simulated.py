@@ -10,7 +10,7 @@ import pytest
 
 from zmesh import AgentMessage, AgentNetwork, Capability, Choice, MessageFailed, NetworkError, PeerLost
 from zmesh.messaging.groups.queues import QueuedMessage, Queues
-from zmesh.messaging.routing import CapabilityRequester
+from zmesh.messaging.requester import Requester, Terms
 from zmesh.testing import Draw, Place, Simulation, direct
 from zmesh.testing.scenario import draw_faults
 
@@ -129,12 +129,12 @@ def test_what_may_run_once_is_given_to_one_and_the_rest_goes_on_elsewhere() -> N
 
 @pytest.mark.slow
 def test_the_storm_finds_it_where_every_request_is_given_to_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    request = CapabilityRequester.request
+    ask_any = Requester.ask_any
 
-    def forgetful(self: CapabilityRequester, *arguments: Any, **given: Any) -> Awaitable[AgentMessage]:
-        return request(self, *arguments, **(given | {"idempotent": True}))
+    def forgetful(self: Requester, to: Capability, data: bytes, _: Terms, *rest: Any) -> Awaitable[AgentMessage]:
+        return ask_any(self, to, data, Terms(idempotent=True), *rest)
 
-    monkeypatch.setattr(CapabilityRequester, "request", forgetful)
+    monkeypatch.setattr(Requester, "ask_any", forgetful)
     assert any("may run once" in wrong for world in storms(4) for wrong in world.wrongs())
 
 

@@ -94,9 +94,8 @@ class Breaker:
             return self._probe_ended(now, has_failed, jitter)
         if self._is_open or has_failed is None:
             return False  # it began earlier, so its outcome is older than the failures that opened the breaker
-        self._window.count(now, has_failed)
         self._in_a_row = self._in_a_row + 1 if has_failed else 0
-        if self._in_a_row < FAILURES_IN_A_ROW and not self._window.is_bad:
+        if not self._window.count(now, has_failed) and self._in_a_row < FAILURES_IN_A_ROW:
             return False
         self._open(now, COOL_DOWN.first_s, jitter)
         return True
@@ -131,20 +130,20 @@ class _Window:
         self._total = [0, 0]
         self._failed = [0, 0]
 
-    def count(self, now: float, has_failed: bool) -> None:
+    def count(self, now: float, has_failed: bool) -> bool:
+        """Count an outcome. Returns whether the failure rate is too high."""
         if now >= self._ends_at:
             is_next = now < self._ends_at + WINDOW_S / 2
             self._total = [0, self._total[0] if is_next else 0]
             self._failed = [0, self._failed[0] if is_next else 0]
             self._ends_at = now + WINDOW_S / 2
-        self._total[0] += 1
-        self._failed[0] += has_failed
-
-    @property
-    def is_bad(self) -> bool:
-        """Whether the failure rate is too high."""
-        total = sum(self._total)
-        return total >= LEAST_OUTCOMES and sum(self._failed) >= FAILED_SHARE * total
+        total, failed = self._total, self._failed
+        total[0] += 1
+        if has_failed:
+            failed[0] += 1
+        elif not (failed[0] or failed[1]):
+            return False
+        return sum(total) >= LEAST_OUTCOMES and sum(failed) >= FAILED_SHARE * sum(total)
 
 
 class Target:
@@ -191,6 +190,7 @@ class Chooser(Generic[T]):
         self._seen: Sequence[T] | None = None  # the candidates from which the following fields were computed
         self._total_weights: list[int] = []
         self._near: list[T] = []
+        self._ring: list[T] = []  # the candidates twice, so that a slice can begin with any
         self._there: dict[T, None] = {}
         self._chosen: dict[str, T] = {}  # by key, under RENDEZVOUS
         self._sessions: OrderedDict[str, T] = OrderedDict()
@@ -216,6 +216,7 @@ class Chooser(Generic[T]):
         least = min(target.distance for target in candidates)
         self._near = [target for target in candidates if target.distance == least]
         self._there = dict.fromkeys(candidates)
+        self._ring = [*candidates, *candidates]
         self._chosen.clear()
 
     def _round_robin(self, candidates: Sequence[T], _key: str) -> T:
@@ -231,11 +232,10 @@ class Chooser(Generic[T]):
         start = self._turn % len(candidates)
         self._turn += 1
         best = candidates[start]
-        if not best.outstanding:
-            return best
-        for target in (*candidates[start + 1 :], *candidates[:start]):
-            if target.outstanding < best.outstanding:
-                best = target
+        if least := best.outstanding:
+            for target in self._ring[start + 1 : start + len(candidates)]:
+                if target.outstanding < least:
+                    best, least = target, target.outstanding
         return best
 
     def _power_of_two(self, candidates: Sequence[T], _key: str) -> T:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from math import inf
@@ -20,7 +19,6 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, Unpack
 
 from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import AgentRecord
-from zmesh.core.streams import StreamSink
 from zmesh.errors import AgentExists, MessageFailed, NetworkError, NotJoined, PeerLost, UnknownAgent, UsageError
 from zmesh.interfaces import Seal
 from zmesh.messaging.arguments import (
@@ -28,12 +26,12 @@ from zmesh.messaging.arguments import (
     check_agent_id,
     check_ahead,
     check_destination,
-    check_hedge,
     check_mailbox,
     check_progress,
     check_seconds,
     check_terms,
     checked_capabilities,
+    checked_capability,
     checked_concurrency,
     checked_group_name,
     checked_label,
@@ -49,20 +47,18 @@ from zmesh.messaging.groups.queues import Queues
 from zmesh.messaging.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
-from zmesh.messaging.requests import DEADLINE, FollowedRequest, OnProgress, Requests, ttl_of
+from zmesh.messaging.requester import Requester, RequestOptions, Terms, terms_of
+from zmesh.messaging.requests import DEADLINE, OnProgress
 from zmesh.messaging.routing import (
     COUNTED,
-    CapabilityRequester,
     CapabilityRoute,
-    Destination,
     LoadCarrier,
     LoadReports,
     RouteInfo,
     Router,
     has_room,
 )
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.streams import Append, Detour, RequestOpener, RequestOptions, RouteTo, Stream, check_options
+from zmesh.messaging.streams import Stream
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
 from zmesh.process.forks import senders
 from zmesh.process.loop import LoopThread
@@ -76,14 +72,14 @@ logger = logging.getLogger("zmesh.messages")
 
 
 _NORMAL: Final = MessagePriority.NORMAL
+_USUAL: Final = Terms()
+_REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
-_SECONDS: Final = (float, int, type(None))  # the types of a timeout; ``check_seconds`` refuses others
+_SECONDS: Final = (float, int)  # the types of a timeout; ``check_seconds`` refuses others
 MAX_CAPABILITY_ROUTES: Final = 1024  # capabilities, each with its key, whose routes one agent remembers
-STREAM_WINDOW_BYTES: Final = 1024 * 1024  # of items that a consumer has not taken; a link begins with as much credit
 ANNOUNCE_AGENT_S: Final = 1e-4  # between announcements, for each agent of the node
 MAX_AGENTS: Final = 10_000  # on one node
 NEWCOMER_S: Final = 5.0  # for the record of a new agent: it takes up to 1 s, in a large mesh up to 3 s
-LEAST_TIMEOUT_S: Final = 0.001  # of a request whose agent became known only as its timeout ran out
 SYSTEM_AGENT: Final = 0  # the sender of messages from the network itself
 
 
@@ -115,9 +111,10 @@ class Agent:
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
         self._routes: dict[object, Route] = {}  # of plain sends, by destination; emptied when the mesh changes
-        self._request_routes: dict[object, Route] = {}  # of plain requests
         self._capability_routes: dict[object, CapabilityRoute] = {}  # of plain sends by capability
-        self._requests = messenger.requests
+        self._requester = messenger.requester_of(self)
+        self._timeout_s = messenger.request_timeout_s
+        self._most_bytes = self._requester.runtime.max_message_bytes
         self._groups = messenger.groups
         self._tracing = messenger.tracing
         senders.add(self)
@@ -198,35 +195,27 @@ class Agent:
         """
         if get_ident() != self._thread_ident:
             self._thread.check()
-        if type(timeout_s) not in _SECONDS:
+        requester, terms, on_progress = self._requester, _USUAL, None
+        if options or priority is not _NORMAL:
+            check_progress(on_progress := options.pop("on_progress", None))
+            terms = terms_of(_REQUEST, priority, options)
+        if timeout_s is None:
+            timeout_s = self._timeout_s if terms.idle_s == inf else inf
+        elif type(timeout_s) not in _SECONDS or not 0.0 < timeout_s < inf:
             check_seconds(timeout_s=timeout_s)
-        if timeout_s is not None and DEADLINE.get() is not None:
-            timeout_s = self._requests.within_deadline(timeout_s)
-        try:
-            route = self._request_routes.get(to)
-        except TypeError:  # a list has no hash
-            check_destination(to)
-            raise
-        if (
-            route is None
-            or timeout_s is None
-            or not route.least_s < timeout_s <= route.most_s
-            or priority is not _NORMAL
-            or options
-            or (budget := (outbox := route.outbox).budget) <= 0
-            or type(payload) is not bytes
-            or (size := len(payload)) > INLINE_BYTES
-        ):
-            return await self._messenger.requesting.request(self, to, payload, timeout_s, priority, options)
-        outbox.next_record = 1 + (number := outbox.next_record)
-        outbox.budget = budget - size - RECORD_OVERHEAD_BYTES
-        outbox.add_numbered(route, payload)
-        future = self._requests.expect(route, number, timeout_s)
-        try:
-            return await future
-        except CancelledError:
-            self._requests.give_up(outbox, number)
-            raise
+        if DEADLINE.get() is not None:
+            timeout_s = requester.requests.within_deadline(timeout_s)
+        if type(payload) is not bytes or len(payload) > self._most_bytes:
+            payload = checked_payload(payload, self._most_bytes)
+        if type(to) is int:
+            answer = requester.ask(to, payload, terms, timeout_s, on_progress)
+        elif isinstance(to, Capability):
+            checked_capability(to.name)
+            answer = requester.ask_any(to, payload, terms, timeout_s, on_progress)
+        else:
+            check_agent_id(to)
+            answer = requester.ask(int(to), payload, terms, timeout_s, on_progress)
+        return await (requester.traced(to, payload, answer) if self._tracing.is_on else answer)
 
     def stream(
         self,
@@ -255,18 +244,14 @@ class Agent:
         back. With ``idempotent`` another agent is asked, as long as no item has arrived. With either, another agent is
         asked as soon as the node is late with its acknowledgements.
         """
-        return self._messenger.requesting.stream(
-            self,
-            to,
-            payload,
-            timeout_s,
-            idle_timeout_s,
-            priority,
-            resume=resume,
-            idempotent=idempotent,
-            ahead=ahead,
-            on_progress=on_progress,
-        )
+        self._messenger.check_open(self)
+        data = checked_payload(payload, self._most_bytes)
+        check_seconds(timeout_s=timeout_s)
+        check_progress(on_progress)
+        check_ahead(ahead)
+        idle_s = self._timeout_s if idle_timeout_s is None else idle_timeout_s
+        terms = terms_of(Kind.STREAM, priority, {"idle_timeout_s": idle_s, "idempotent": idempotent})
+        return Stream(self._requester, to, data, terms, timeout_s, on_progress, resume=resume, ahead=ahead)
 
     async def reply(self, message: AgentMessage, payload: Answer = b"") -> None:
         """Answer a request that was read by iterating over this agent, or confirm that a durable message is handled.
@@ -434,21 +419,19 @@ class Agent:
     def forget_routes(self) -> None:
         """Discard all cached routes. The node calls this when the mesh has changed."""
         self._routes.clear()
-        self._request_routes.clear()
+        self._requester.routes.clear()
         self._capability_routes.clear()
 
     def forget_route(self, to: int) -> None:
-        """Discard the cached routes to agent ``to``, and those of all capabilities."""
+        """Discard the cached route of sends to agent ``to``, and those of all capabilities."""
         self._routes.pop(to, None)
-        self._request_routes.pop(to, None)
         self._capability_routes.clear()
 
     def _remember_route(self, to: int, route: Route) -> None:
-        """Cache ``route`` for plain sends, or plain requests, to agent ``to``."""
+        """Cache ``route`` for plain sends to agent ``to``."""
         if route.to_agent in route.outbox.full_mailboxes or self._tracing.is_on:
             return  # the hot path can neither wait for a full mailbox, nor trace
-        routes = self._routes if route.kind is Kind.MESSAGE else self._request_routes
-        routes[to] = route
+        self._routes[to] = route
         self._messenger.routing[self] = None
 
     def _remember_capability(self, to: Capability, router: Router) -> None:
@@ -507,179 +490,11 @@ class Metadata(dict[str, str]):
         self._change(metadata={})
 
 
-# While the node starts, waits until the agent or capability is known, but no longer than this many seconds. Returns the
-# seconds that it waited.
-UntilKnown = Callable[[Agent, "int | Capability", float], Awaitable[float]]
+Given = ParamSpec("Given")
+Sending = Callable[Concatenate["Messenger", Agent, int | Capability, bytes, Given], Awaitable[Receipt]]
 
 
-class Requester:
-    """Streams, and requests that the hot path of ``Agent.request`` does not handle."""
-
-    def __init__(
-        self,
-        runtime: NodeRuntime,
-        requests: Requests,
-        router: Router,
-        check_alive: Callable[[str], None],
-        append: Append,
-        route_to: RouteTo,
-        check_open: Callable[[Agent], None],
-        until_known: UntilKnown,
-        request_timeout_s: float,
-    ) -> None:
-        self._runtime = runtime
-        self._router = router
-        self._check_open = check_open
-        self._until_known = until_known
-        self._check_alive = check_alive
-        self._append = append
-        self._route_to = route_to
-        self._request_timeout_s = request_timeout_s
-        self._requests = requests
-        self._asking = CapabilityRequester(router, runtime.statistics, runtime.clock)
-        self._opener = RequestOpener(runtime, requests, append, route_to, check_alive)
-
-    async def request(
-        self,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        timeout_s: float | None,
-        priority: MessagePriority,
-        options: RequestOptions,
-    ) -> AgentMessage:
-        """Send a request that is the first to its agent, large, without credit, by capability, or with options."""
-        if self._runtime.tracing.is_on:
-            with self._runtime.tracing.request(to, agent.agent_id, payload):
-                return await self._request(agent, to, payload, timeout_s, priority, options)
-        return await self._request(agent, to, payload, timeout_s, priority, options)
-
-    async def _request(
-        self,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        timeout_s: float | None,
-        priority: MessagePriority,
-        options: RequestOptions,
-    ) -> AgentMessage:
-        self._check_open(agent)
-        check_options(options)
-        idle_timeout_s, on_progress = options.get("idle_timeout_s"), options.get("on_progress")
-        data = checked_payload(payload, self._runtime.max_message_bytes)
-        check_seconds(timeout_s=timeout_s, idle_timeout_s=idle_timeout_s)
-        check_progress(on_progress)
-        check_hedge(options.get("idempotent", False), options.get("hedge_after_s"))
-        if timeout_s is None and idle_timeout_s is None:
-            timeout_s = self._request_timeout_s
-        if isinstance(to, Capability):
-            return await self._ask_any(agent, to, data, timeout_s, priority, options)
-        if timeout_s is not None and idle_timeout_s is None and on_progress is None:
-            return await self._ask(agent, to, data, self._requests.within_deadline(timeout_s), priority)
-        until, idle_s = self._opener.until(timeout_s), inf if idle_timeout_s is None else idle_timeout_s
-        await self._until_known(agent, to, min(until - self._runtime.clock(), idle_s))
-        followed = FollowedRequest(until, idle_s, on_progress, timeout_s=timeout_s)
-        return await self._opener.request(agent.agent_id, to, data, priority, followed)
-
-    async def _ask_any(
-        self,
-        agent: Agent,
-        to: Capability,
-        data: bytes,
-        timeout_s: float | None,
-        priority: MessagePriority,
-        options: RequestOptions,
-    ) -> AgentMessage:
-        heard = options.copy()
-        idempotent, hedge_after_s = heard.pop("idempotent", False), heard.pop("hedge_after_s", None)
-
-        def ask(agent_id: int, left_s: float) -> Awaitable[AgentMessage]:
-            bound_s = max(left_s, LEAST_TIMEOUT_S) if left_s < inf else None
-            return agent.request(agent_id, data, timeout_s=bound_s, priority=priority, **heard)
-
-        limit_s = inf if timeout_s is None else self._requests.within_deadline(timeout_s)
-        limit_s = max(limit_s - await self._until_known(agent, to, limit_s), LEAST_TIMEOUT_S)
-        return await self._asking.request(
-            agent.agent_id, to, ask, limit_s, idempotent=idempotent, hedge_after_s=hedge_after_s
-        )
-
-    async def _ask(
-        self, agent: Agent, to: int, data: bytes, timeout_s: float, priority: MessagePriority
-    ) -> AgentMessage:
-        started, terms = self._runtime.loop.time(), ttl_of(timeout_s)
-        waited_s = await self._until_known(agent, to, timeout_s)
-        route = self._route_to(agent.agent_id, to, Kind.REQUEST, MessageType.QUERY, priority, terms[0])
-        _, route.least_s, route.most_s = terms
-        self._check_alive(route.outbox.origin.node_id)
-        if priority is MessagePriority.NORMAL and len(data) <= INLINE_BYTES:  # a large one uses up its ttl
-            agent._remember_route(to, route)
-        number = await self._requests.begin(route, self._append(route, data, None), timeout_s - waited_s)
-        if self._runtime.tracing.is_on:
-            self._runtime.tracing.request_sent(f"{route.outbox.receipt_prefix}{number:x}")
-        spent_s = self._runtime.loop.time() - started
-        try:
-            return await self._requests.expect(route, number, timeout_s, spent_s)
-        except asyncio.CancelledError:
-            self._requests.give_up(route.outbox, number)
-            raise
-
-    def stream(
-        self,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        timeout_s: float | None,
-        idle_timeout_s: float | None,
-        priority: MessagePriority,
-        *,
-        resume: bool,
-        idempotent: bool,
-        ahead: int,
-        on_progress: OnProgress | None,
-    ) -> Stream:
-        """See ``Agent.stream``."""
-        self._check_open(agent)
-        data = checked_payload(payload, self._runtime.max_message_bytes)
-        check_seconds(timeout_s=timeout_s, idle_timeout_s=idle_timeout_s)
-        check_terms(agent.agent_id, MessageType.QUERY, priority, 0)
-        check_progress(on_progress)
-        check_ahead(ahead)
-        check_hedge(idempotent, None)
-        idle_s = self._request_timeout_s if idle_timeout_s is None else idle_timeout_s
-        sink = StreamSink(ahead, STREAM_WINDOW_BYTES)
-        followed = FollowedRequest(self._opener.until(timeout_s), idle_s, on_progress, sink, timeout_s)
-
-        choose = self._chooser(agent, to, followed)
-        may_move, detour = idempotent and isinstance(to, Capability), None
-        if (resume or idempotent) and isinstance(to, Capability):
-            detour = Detour(self._router.late, partial(self._router.choose_punctual, to, agent.agent_id))
-        terms = agent.agent_id, to, choose, data, priority, followed
-        return Stream(self._opener, *terms, resume=resume, may_move=may_move, detour=detour)
-
-    def _chooser(self, agent: Agent, to: int | Capability, followed: FollowedRequest) -> Callable[[], Awaitable[int]]:
-        """Return a function that chooses the agent to ask: another one with each call, until all have been asked."""
-        tried: list[Destination] = []
-
-        async def choose() -> int:
-            left_s = min(followed.until - self._runtime.clock(), followed.idle_s)
-            await self._until_known(agent, to, max(left_s, LEAST_TIMEOUT_S))
-            if not isinstance(to, Capability):
-                return to
-            try:
-                tried.append(self._router.choose(to, agent.agent_id, tried))
-            except UnknownAgent:
-                tried.clear()  # an agent that returns may be asked again
-                raise
-            return tried[-1].agent_id
-
-        return choose
-
-
-Terms = ParamSpec("Terms")
-Sending = Callable[Concatenate["Messenger", Agent, int | Capability, bytes, Terms], Awaitable[Receipt]]
-
-
-def _in_span(send: Sending[Terms]) -> Sending[Terms]:
+def _in_span(send: Sending[Given]) -> Sending[Given]:
     """Give each message that this method of ``Messenger`` sends a span of its own, while tracing is on."""
 
     def sent(
@@ -688,8 +503,8 @@ def _in_span(send: Sending[Terms]) -> Sending[Terms]:
         to: int | Capability,
         payload: bytes,
         /,
-        *terms: Terms.args,
-        **others: Terms.kwargs,
+        *terms: Given.args,
+        **others: Given.kwargs,
     ) -> Awaitable[Receipt]:
         if not self.tracing.is_on:
             return send(self, agent, to, payload, *terms, **others)
@@ -729,17 +544,8 @@ class Messenger:
         self.local = plane.local
         self.router = Router(runtime, plane.links, registry, self.local)
         self.requests = plane.requests
-        self.requesting = Requester(
-            runtime,
-            plane.requests,
-            self.router,
-            self._check_alive,
-            self._append_when_possible,
-            self._route,
-            self.check_open,
-            self._until_known,
-            request_timeout_s,
-        )
+        self.request_timeout_s = request_timeout_s
+        self._plane = plane
         self.queues = Queues(runtime, registry, self.router, plane.requests, self._append)
         self.groups = Groups(plane, seal, self.queues, self.announce, announce_publisher, peers)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
@@ -844,6 +650,18 @@ class Messenger:
         """``_until_known`` for a message. Returns what is left of its ttl."""
         waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
         return max(1, ttl_ms - int(waited_s * 1000)) if ttl_ms else 0
+
+    def requester_of(self, agent: Agent) -> Requester:
+        """What sends the requests of a new agent."""
+
+        def outbox_to(to: int) -> Outbox:
+            outbox = self._outbox_to(to)
+            self._check_alive(outbox.origin.node_id)
+            self.routing[agent] = None
+            return outbox
+
+        check_open, until_known = partial(self.check_open, agent), partial(self._until_known, agent)
+        return Requester(agent.agent_id, self._plane, self.router, self._peers, check_open, until_known, outbox_to)
 
     def _choosable(self) -> list[int]:
         return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
@@ -1028,7 +846,6 @@ class Messenger:
         self,
         route: Route,
         payload: bytes,
-        offset: int | None = None,
         *,
         label: Label | None = None,
         expires_at: float | None = None,
@@ -1038,13 +855,13 @@ class Messenger:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
             self._spend_ttl(route, expires_at)
         if len(payload) > INLINE_BYTES:
-            return await outbox.send_large(route, payload, label, offset)
+            return await outbox.send_large(route, payload, label)
         if outbox.budget <= 0:
             await outbox.wait_for_room(len(payload), route.priority, route.mailbox)
             self._spend_ttl(route, expires_at)
         if label is not None:
             return outbox.append_labelled(route, payload, label)
-        return outbox.append(route, payload, offset)
+        return outbox.append(route, payload)
 
     def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
         """Subtract the time waited from the ttl. A route with a ttl is used for one message only."""

@@ -57,9 +57,9 @@ class LocalOutbox(Outbox):
         self._receipts = AckWaiters(runtime.loop)
         runtime.call_each_tick(self._let_pass)
 
-    def add_numbered(self, route: Route, payload: bytes) -> None:
-        """Add a request like any other record: a handler must not run inside its sender's call."""
-        (self.open_run(route) if route.payloads is None else route.payloads).append(payload)
+    def flush_soonest(self) -> None:
+        """Deliver in the next turn of the loop: a handler must not run inside its sender's call."""
+        self.schedule_flush()
 
     def flush(self) -> None:
         """Do nothing: the next turn of the loop delivers all records."""
@@ -151,6 +151,7 @@ class LocalOutbox(Outbox):
         if before and priority < HIGH:
             with suppress(MessageFailed):
                 await self.handled(before)
+        self.end_run()  # else a request may get another number
         OVERDRAWN.set(self.next_record)
 
     async def _wait_in_line(self, size: int, priority: int, mailbox: int | None) -> None:

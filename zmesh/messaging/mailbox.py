@@ -104,7 +104,7 @@ class Mailbox:
         self._is_shared = False
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
-        self._answers = ResponseSender(agent_id, lambda: self._waiting + len(self.backlog), most_bytes)
+        self._answers = ResponseSender(agent_id, lambda: self._waiting + self.backlog.load, most_bytes)
         self.failures = AgentFailures(clock, losses.wall_ms)
         self._failures = FailureReporter(
             agent_id, self._answers, statistics, losses, tracing, self.failures, is_resumable=is_resumable(handler)
@@ -266,38 +266,45 @@ class Mailbox:
         handler, answers_to, turn, deadline = self._handler, batch.answers_to, batch.turn, batch.deadline
         if handler is None or answers_to is None:
             return
-        message = None
-        for message in self._failures.admitted(batch, self.clock):
-            try:
-                result = handler(message)
-                if self._always_awaitable or batch.is_stream or not (result is None or type(result) is bytes):
-                    token = DEADLINE.set(deadline)
-                    try:
-                        is_awaitable = self._always_awaitable or inspect.isawaitable(result)
-                        result = await result if is_awaitable else result  # type: ignore[misc]  # as just seen
-                        if batch.is_stream or type(result) is not bytes:
-                            result = await self._send_result(batch, answers_to, message, result)
-                    finally:
-                        if batch.turn == turn:  # else the context is that of this handler alone
-                            DEADLINE.reset(token)
-                if not batch.is_stream and (batch.turn == turn or self._handlers.wants_answer(message)):
-                    self._answers.answer(answers_to, message, result)
-            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._stopped(batch, message, error, turn)
-            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._raised(batch, message, error, turn)
-            if batch.turn != turn:
-                self._finished(batch, message)
-                return
+        message, always_awaitable, answer = None, self._always_awaitable, self._answers.answer
+        token = DEADLINE.set(deadline) if always_awaitable else None  # once for the batch
+        try:
+            for message in self._failures.admitted(batch, self.clock):
+                try:
+                    result: Any = handler(message)
+                    if always_awaitable:
+                        result = await result
+                    if batch.is_stream or (type(result) is not bytes and result is not None):
+                        result = await self._complete(batch, answers_to, message, result, turn)
+                    if not batch.is_stream and (batch.turn == turn or self._handlers.wants_answer(message)):
+                        answer(answers_to, message, result)
+                except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                    self._stopped(batch, message, error, turn)
+                except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                    self._raised(batch, message, error, turn)
+                if batch.turn != turn:
+                    self._finished(batch, message)
+                    return
+        finally:
+            if token is not None and batch.turn == turn:  # else the context is that of one handler alone
+                DEADLINE.reset(token)
         if message is not None and deadline is not None and self.clock() > deadline:
             self.failures.answered_late()  # its handler has never waited, so nothing could cancel it
 
-    async def _send_result(self, batch: Batch, answers_to: Outbox, message: ReceivedMessage, result: Any) -> Any:
-        """Send the items of a stream. For a request that wants no items, return them joined as one answer."""
-        if batch.is_stream:
-            await self._answers.stream(answers_to, message, result)
-            return None
-        return await joined_items(result, self._most_bytes) if is_streamed(result) else result
+    async def _complete(
+        self, batch: Batch, answers_to: Outbox, message: ReceivedMessage, result: Any, turn: int
+    ) -> Any:
+        """Await what a plain function has returned, and send the items of a stream, or return them joined."""
+        token = DEADLINE.set(batch.deadline)
+        try:
+            if not self._always_awaitable and inspect.isawaitable(result):
+                result = await result
+            if batch.is_stream:
+                return await self._answers.stream(answers_to, message, result)
+            return await joined_items(result, self._most_bytes) if is_streamed(result) else result
+        finally:
+            if batch.turn == turn:
+                DEADLINE.reset(token)
 
     def _finished(self, batch: Batch, message: ReceivedMessage) -> None:
         """Release the credit of a message whose handler had waited, and start the next waiting message."""
@@ -628,6 +635,11 @@ class Backlog:
         return self._queue.lowest_first(newest=True)
 
     @property
+    def load(self) -> int:
+        """About ``queued``, without a look at each batch."""
+        return max(len(self._queue), self._pressure.queued) if self._queue else 0
+
+    @property
     def queued(self) -> int:
         return sum(batch.left for batch in self._queue)
 
@@ -901,7 +913,13 @@ class FailureReporter:
 
     def admitted(self, batch: Batch, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
         """The requests of a batch that are to be handled. Each is checked when its turn comes."""
-        return (message for message in batch.messages if self.admit(batch, message, clock()))
+        deadline = batch.deadline
+        in_time_until = -inf if batch.is_stream else inf if deadline is None else deadline
+        for message in batch.messages:
+            message._deadline, now = deadline, clock()
+            is_usual = batch.cancelled is None and batch.lost is None and batch.response_options is None
+            if (is_usual and now <= in_time_until) or self.admit(batch, message, now):
+                yield message
 
     def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
         """Whether to handle this request. If not, note the loss and tell the requester why."""

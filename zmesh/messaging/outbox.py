@@ -20,6 +20,8 @@ from itertools import count, repeat
 from math import inf
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
+from msgspec import Struct
+
 from zmesh.core.broadcast import Record
 from zmesh.core.life import FullMailbox, LossCause, PriorityQueue, TicketQueue
 from zmesh.core.streams import StreamSource
@@ -199,9 +201,7 @@ class Route:
     __slots__ = (
         "from_agent",
         "kind",
-        "least_s",
         "message_type",
-        "most_s",
         "outbox",
         "payloads",
         "priority",
@@ -230,7 +230,6 @@ class Route:
         self.priority = priority
         self.ttl_ms = ttl_ms
         self.trace = trace
-        self.least_s = self.most_s = 0.0  # of requests: ``ttl_ms`` is right for a timeout > least_s and <= most_s
         self.payloads: list[bytes] | None = None  # of this route's open run, if it has one
 
     @property
@@ -244,9 +243,19 @@ def answer_route(outbox: Outbox, kind: Kind, to_agent: int, from_agent: int) -> 
     return Route(outbox, kind, to_agent, from_agent, MessageType.RESPONSE, MessagePriority.NORMAL, 0)
 
 
+class OpenRequest(Struct, eq=False):
+    """A request that waits for its answer."""
+
+    future: Future[AgentMessage]
+    route: Route
+    deadline: float  # by the plane's clock
+    timeout_s: float
+    number: int = 0  # of its record; ask ``Outbox.number_of``
+    offset: int | None = None  # at which a stream begins
+    options: tuple[tuple[Kind, bytes], ...] = ()  # the WATCH and CREDIT records that follow it
+
+
 Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
-# Requests by number: the future of the answer, the deadline by the plane's clock, the route, the timeout in seconds.
-OpenRequests = dict[int, tuple[asyncio.Future[AgentMessage], float, Route, float]]
 # Looked up once: they are on the hot path.
 REQUEST, REPLY, FAILURE, CANCEL, WATCH = Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.CANCEL, Kind.WATCH
 
@@ -255,12 +264,19 @@ class Outbox(SendQueue):
     """Records that wait for the next flush, and the delivery status of those that were sent.
 
     ``next_record`` is the number that the next record gets.
+
+    A run of its own costs both nodes more than the request in it. So requests that follow each other are gathered in
+    one run for each agent, however their agents alternate. They get their numbers when anything else is appended, or
+    at the flush. The requests to one agent keep their order, and none passes a record of another kind.
     """
 
     __slots__ = (
         "_about",
         "_call_soon",
         "_flush_scheduled",
+        "_gathered",
+        "_gathered_from",
+        "_gathering",
         "_note_route",
         "_open_route",
         "correlations",
@@ -292,7 +308,10 @@ class Outbox(SendQueue):
         self.runs: list[Run] = []
         self.correlations: list[int] = []
         self.next_record = 1
-        self.requests: OpenRequests = {}
+        self.requests: dict[int, OpenRequest] = {}  # by number; ``end_run`` adds those that are gathered
+        self._gathered: list[list[OpenRequest]] = []  # those of the last runs, which have no numbers yet
+        self._gathered_from = 0  # the number that the first of them gets
+        self._gathering: dict[int, tuple[Route, Run, list[OpenRequest]]] = {}  # by agent: the last of these runs
         self.loads: dict[int, int] = {}  # how busy agents of the other side were when they last answered
         self.earliest_deadline = inf  # no request in ``requests`` ends before it
         self.times_forgotten = 0  # how often the other side has given up its session, and with it the answers it owed
@@ -317,29 +336,80 @@ class Outbox(SendQueue):
             self.flush()
         return number
 
-    def add_numbered(self, route: Route, payload: bytes) -> None:
-        """Add a request whose number and budget the caller has taken already.
+    def add_request(self, request: OpenRequest, payload: bytes) -> None:
+        """Add a request of at most ``INLINE_BYTES``. The caller has checked that there is budget.
 
         It is sent at once if no other request waits for an answer. Otherwise more are likely to follow in this turn of
         the loop, and a frame of its own would cost more than the delay. (Requests that are sent one by one are also
         answered one by one, so they would never share a frame again.)
         """
-        is_alone = not self.requests
+        route = request.route
+        gathering = self._gathering.get(route.to_agent)
+        is_alone = False
+        if gathering is None or gathering[0] is not route:
+            if not self._gathered:
+                self.end_run()
+                self._gathered_from, is_alone = self.next_record, not self.requests
+            gathering = self._gathering[route.to_agent] = route, self._add_run(route), []
+            self._gathered.append(gathering[2])
+            if not is_alone:
+                self.schedule_flush()
+        _, run, requests = gathering
+        run.payloads.append(payload)
+        requests.append(request)
+        self.next_record += 1
+        self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
+        if request.options:  # every stream has some
+            self.next_record += len(request.options)
+            self.budget -= len(request.options) * 2 * RECORD_OVERHEAD_BYTES
+            if run.correlations is not None:
+                run.correlations.append(request.offset or 0)
         if is_alone:
-            self._flush_scheduled = True  # it is flushed here
-        payloads = route.payloads
-        if payloads is None:
-            payloads = self.open_run(route)
-        payloads.append(payload)
-        if is_alone:
-            self.flush()
+            self.flush_soonest()
+
+    def add_large_request(self, request: OpenRequest, number: int) -> None:
+        """Add a request that ``send_large`` has just sent."""
+        request.number, self.requests[number] = number, request
+        for kind, payload in request.options:
+            self.append_about(kind, request.route, number, payload)
+
+    def number_of(self, request: OpenRequest) -> int:
+        """The number of a request's record."""
+        if not request.number:
+            self.end_run()
+        return request.number
+
+    def _number_gathered(self) -> None:
+        """Number the requests that were gathered, and add their options behind them."""
+        number, known = self._gathered_from, self.requests
+        for requests in self._gathered:
+            for request in requests:
+                request.number, known[number] = number, request
+                number += 1
+        for requests in self._gathered if number < self.next_record else ():
+            route = requests[0].route
+            for kind in (WATCH, Kind.CREDIT):
+                found = {one.number: payload for one in requests for its, payload in one.options if its is kind}
+                if found:
+                    terms = route.to_agent, route.from_agent, route.message_type, route.priority
+                    self.runs.append(Run(kind, *terms, 0, list(found.values()), list(found)))
+        self._gathered.clear()
+        self._gathering.clear()
 
     def append_reply(self, route: Route, correlation: int, payload: bytes) -> None:
         """Answer the request numbered ``correlation``. Answers may overdraw the credit, because a requester waits."""
-        if len(payload) > INLINE_BYTES:
+        size, payloads = len(payload), route.payloads
+        if size > INLINE_BYTES:
             self.answer_large(route, payload, correlation)
-        else:
+        elif payloads is None:
             self.append(route, payload, correlation)
+        else:  # ``append`` written out
+            payloads.append(payload)
+            self.correlations.append(correlation)
+            self.next_record += 1
+            self.budget = budget = self.budget - size - RECORD_OVERHEAD_BYTES
+            if self._base - budget > FRAME_BYTES or len(payloads) >= ANSWERS_IN_FRAME:
+                self.flush()
 
     async def send_item(self, route: Route, payload: bytes, correlation: int) -> None:
         """Add an item of a stream, of any size, when there is credit. Raises ``PeerLost``."""
@@ -381,46 +451,37 @@ class Outbox(SendQueue):
 
         Schedules a flush in the next turn of the loop.
         """
-        last = self._open_route
-        if last is not None:
-            last.payloads = None
-        payloads: list[bytes] = []
-        kind = route.kind
-        correlations: list[int] | None = None
-        if REPLY <= kind <= FAILURE or CANCEL <= kind <= WATCH:
-            correlations = self.correlations = []
-        self.runs.append(
-            Run(
-                kind,
-                route.to_agent,
-                route.from_agent,
-                route.message_type,
-                route.priority,
-                route.ttl_ms,
-                payloads,
-                correlations,
-            )
-        )
-        if route.trace is not None:
-            self.runs[-1] = traced(self.runs[-1], route.trace)
-        route.payloads = payloads
+        if self._open_route is not None:
+            self._open_route.payloads = None
+        elif self._gathered:
+            self._number_gathered()
+        payloads = route.payloads = self._add_run(route).payloads
         self._open_route = route
         if not self._flush_scheduled:
             self.schedule_flush()
         return payloads
+
+    def _add_run(self, route: Route) -> Run:
+        kind = route.kind
+        run = Run(kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, [], None)
+        if REPLY <= kind <= FAILURE or CANCEL <= kind <= WATCH:
+            run.correlations = self.correlations = []
+        if route.trace is not None:
+            run = traced(run, route.trace)
+        self.runs.append(run)
+        return run
 
     def end_run(self) -> None:
         """Let the next record start a new run."""
         if self._open_route is not None:
             self._open_route.payloads = None
             self._open_route = None
+        elif self._gathered:
+            self._number_gathered()
 
     def take_runs(self) -> list[Run]:
         """Return the runs that were appended since the last call."""
-        last = self._open_route
-        if last is not None:
-            last.payloads = None
-            self._open_route = None
+        self.end_run()
         runs, self.runs = self.runs, []
         return runs
 
@@ -445,6 +506,10 @@ class Outbox(SendQueue):
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._call_soon(self.flush)
+
+    def flush_soonest(self) -> None:
+        """Send what was appended, without waiting for more."""
+        self.flush()
 
     def cause_of(self, number: int) -> str:
         """The cause if a record was lost or refused, as far as this node knows; empty if it was not."""

@@ -22,7 +22,6 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from math import ceil, inf
-from sys import float_info
 from typing import Final, TypeVar
 
 from zmesh.core.streams import StreamSink
@@ -36,10 +35,10 @@ from zmesh.errors import (
     RequestTimeout,
     UnknownAgent,
 )
-from zmesh.messaging.outbox import Outbox, ReceivedMessage, Route, received_messages
+from zmesh.messaging.outbox import OpenRequest, Outbox, ReceivedMessage, Route, received_messages
 from zmesh.model import AgentMessage
 from zmesh.statistics import Counters, DurationCounter
-from zmesh.wire.data import Kind, Progress, Run, decode_failure, decode_progress
+from zmesh.wire.data import Kind, Progress, Run, decode_failure, decode_progress, encode_credit, encode_watch
 from zmesh.wire.limits import MAX_TTL_MS
 
 logger = logging.getLogger("zmesh.requests")
@@ -53,7 +52,9 @@ LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # above this, a ttl 
 FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
 CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
+WATCH: Final = Kind.WATCH
 STALL_S: Final = 0.5  # between two looks at the deadlines
+WORDS_IN_SILENCE: Final = 4  # signs of work that a handler's node sends within ``idle_timeout_s``: some may be late
 T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
 DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
@@ -67,18 +68,18 @@ class Requests:
         self.times = DurationCounter()  # from a request to its answer
         self.clock = clock
         self.create_future = loop.create_future
-        self.stall = -inf, 0.0  # when this process last stood still: the end, and the seconds
+        self._stall = -inf, 0.0  # when this process last stood still: the end, and the seconds
         self._looked_at = inf
         self._statistics = statistics
         self._outboxes: dict[Outbox, None] = {}  # those with a finite ``earliest_deadline``
-        self._followed: dict[tuple[Outbox, int], FollowedRequest] = {}
+        self._followed: dict[OpenRequest, FollowedRequest] = {}
         # Requests and others that wait for a node, with their outbox, or with the error that has closed it.
         self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
-    async def begin(self, route: Route, appending: Awaitable[int], timeout_s: float) -> int:
-        """Wait until a request has been appended, and return its number. Raises ``RequestTimeout``, ``PeerLost``."""
+    async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
+        """Wait until there is room for a request. Raises ``RequestTimeout``, ``PeerLost``."""
         try:
-            return await self.unless_dead(route.outbox, appending, timeout_s)
+            return await self.unless_dead(route.outbox, waiting, timeout_s)
         except TimeoutError:
             self._statistics.requests_timed_out += 1
             raise no_answer(route.to_agent, timeout_s) from None
@@ -109,31 +110,32 @@ class Requests:
             raise RequestTimeout(TOO_LATE)
         return min(timeout_s, left_s)
 
-    def expect(self, route: Route, number: int, timeout_s: float, spent_s: float = 0.0) -> asyncio.Future[AgentMessage]:
-        """The future of the answer to a request. A caller that stops waiting must call ``give_up``.
+    def expect(
+        self, route: Route, timeout_s: float, followed: FollowedRequest | None = None, spent_s: float = 0.0
+    ) -> OpenRequest:
+        """A request that the caller adds to its outbox now. A caller that stops waiting must call ``give_up``.
 
         ``spent_s`` of the ``timeout_s`` have passed in waiting for credit. The future raises ``RequestTimeout``,
-        ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``.
+        ``HandlerFailed``, ``UnknownAgent`` or ``PeerLost``. ``followed`` gets progress and items, until ``unfollow``.
         """
-        outbox = route.outbox
-        future: asyncio.Future[AgentMessage] = self.create_future()
-        deadline = self.clock() + timeout_s - spent_s
-        outbox.requests[number] = (future, deadline, route, timeout_s)
-        if deadline < outbox.earliest_deadline:
-            self.watch(outbox, deadline)
-        return future
+        now, outbox = self.clock(), route.outbox
+        request = OpenRequest(self.create_future(), route, now + timeout_s - spent_s, timeout_s)
+        if followed is not None:
+            self._followed[request] = followed
+            request.deadline = followed.deadline(now)
+            request.offset, request.options = followed.offset, followed.begin()
+        if request.deadline < outbox.earliest_deadline:
+            outbox.earliest_deadline = request.deadline
+            self._outboxes[outbox] = None
+        return request
 
-    def watch(self, outbox: Outbox, deadline: float) -> None:
-        """Set the earliest deadline of the requests in this outbox."""
-        outbox.earliest_deadline = deadline
-        self._outboxes[outbox] = None
-
-    def give_up(self, outbox: Outbox, number: int) -> None:
-        """Forget a request whose caller has stopped waiting, and cancel its handler."""
-        pending = outbox.requests.pop(number, None)
-        if pending is not None:
+    def give_up(self, request: OpenRequest) -> None:
+        """Forget a request whose caller has stopped waiting, and cancel its handler, unless it has ended."""
+        self.unfollow(request)
+        outbox = request.route.outbox
+        if outbox.requests.pop(outbox.number_of(request), None) is not None:
             self._statistics.requests_cancelled += 1
-            outbox.append_about(CANCEL, pending[2], number)
+            outbox.append_about(CANCEL, request.route, request.number)
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
@@ -141,36 +143,40 @@ class Requests:
             self._waiting[scope] = type(error)(*error.args)
             if not scope.expired():
                 scope.reschedule(self._loop.time())
+        outbox.end_run()
         requests, outbox.requests = outbox.requests, {}
-        for number, (future, _, route, _) in requests.items():
-            outbox.append_about(CANCEL, route, number)  # if the peer was only suspended, it need not start the handler
-            if not future.done():
-                future.set_exception(type(error)(*error.args))
+        for number, request in requests.items():
+            outbox.append_about(CANCEL, request.route, number)  # a suspended peer need not start the handler
+            if not request.future.done():
+                request.future.set_exception(type(error)(*error.args))
 
     def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
         """Fail the requests below this number, which the peer has received and forgotten."""
         for number in [number for number in outbox.requests if number < below]:
-            future = outbox.requests.pop(number)[0]
+            future = outbox.requests.pop(number).future
             if not future.done():
                 future.set_exception(type(error)(*error.args))
 
     def expire(self, now: float) -> None:
         """End the requests whose deadline has passed. Call this often."""
         if now - self._looked_at > STALL_S:
-            self.stall = now, now - self._looked_at
+            self._stall = now, now - self._looked_at
         self._looked_at = now
         for outbox in [outbox for outbox in self._outboxes if outbox.earliest_deadline <= now]:
             self._expire(outbox, now)
 
     def _expire(self, outbox: Outbox, now: float) -> None:
+        outbox.end_run()
         requests = outbox.requests
-        for number in [number for number, pending in requests.items() if pending[1] <= now]:
-            future, _, route, timeout_s = requests.pop(number)
-            outbox.append_about(CANCEL, route, number)
-            if not future.done():
+        for request in [request for request in requests.values() if request.deadline <= now]:
+            del requests[request.number]
+            outbox.append_about(CANCEL, request.route, request.number)
+            if not request.future.done():
                 self._statistics.requests_timed_out += 1
-                future.set_exception(no_answer(route.to_agent, timeout_s))
-        outbox.earliest_deadline = min((pending[1] for pending in requests.values()), default=inf)
+                to, followed = request.route.to_agent, self._followed.get(request)
+                error = no_answer(to, request.timeout_s) if followed is None else self.silence(to, followed)
+                request.future.set_exception(error)
+        outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
         if not requests:
             del self._outboxes[outbox]
 
@@ -181,28 +187,45 @@ class Requests:
         if not failed:
             outbox.loads[run.from_agent], run.ttl_ms = run.ttl_ms, 0  # in the place of a ttl, an answer has a load
         replies = received_messages(run, first, timestamp, outbox.origin)
-        pending, correlation = None, 0
+        request = None
         for correlation, reply in zip(run.correlations or (), replies, strict=True):
-            pending = requests.pop(correlation, None)
-            if pending is None or pending[0].done():
+            try:
+                request = requests.pop(correlation)
+                if failed:
+                    request.future.set_exception(_failure(reply))
+                else:
+                    request.future.set_result(reply)
+            except (KeyError, asyncio.InvalidStateError):  # it has ended, or its caller is cancelled
                 self._statistics.late_replies += 1
-            elif failed:
-                pending[0].set_exception(_failure(reply))
-            else:
-                pending[0].set_result(reply)
-        if pending is not None and (outbox, correlation) not in self._followed:
+        if request is not None and request not in self._followed:
             # One measurement stands for the whole run, because reading the clock costs as much as an answer.
-            self.times.add(self.clock() - pending[1] + pending[3], len(run.payloads))
+            self.times.add(self.clock() - request.deadline + request.timeout_s, len(run.payloads))
 
     # -- requests that are followed while they are open ----------------------------------------------------------------
 
-    def follow(self, outbox: Outbox, number: int, followed: FollowedRequest) -> None:
-        """Pass the progress and the items of an open request to ``followed``, until ``unfollow``."""
-        self._followed[outbox, number] = followed
+    def until(self, timeout_s: float | None) -> float:
+        """The deadline of a request that is made now: no later than that of the handler that makes it."""
+        inherited = DEADLINE.get()
+        asked = inf if timeout_s is None else self.clock() + timeout_s
+        return asked if inherited is None else min(asked, inherited)
 
-    def unfollow(self, outbox: Outbox, number: int) -> None:
+    def silence(self, to: int, followed: FollowedRequest) -> RequestTimeout:
+        """The error of a request that timed out: after too long a silence, or at its deadline."""
+        if self.clock() < followed.until:
+            ended_at, stall_s = self._stall
+            if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
+                return RequestTimeout(
+                    f"this process stood still for {stall_s:.1f} s, and so heard nothing from agent {to} within "
+                    f"{followed.idle_s:g} s: it was suspended, or something has blocked its event loop"
+                )
+            return RequestTimeout(f"agent {to} was silent for {followed.idle_s:g} s: no answer, and no sign of work")
+        if followed.timeout_s is None:
+            return RequestTimeout(TOO_LATE)
+        return no_answer(to, followed.timeout_s)
+
+    def unfollow(self, request: OpenRequest) -> None:
         """Stop following a request, which has ended."""
-        self._followed.pop((outbox, number), None)
+        self._followed.pop(request, None)
 
     @property
     def followed_count(self) -> int:
@@ -215,9 +238,10 @@ class Requests:
         followed, last, is_item = None, -1, run.kind is ITEM
         for number, payload in zip(run.correlations or (), run.payloads, strict=True):
             if number != last:
-                followed, last = self._followed.get((outbox, number)), number
-                if followed is not None:
-                    self._restart_silence(outbox, number, followed, now)
+                request, last = outbox.requests.get(number), number
+                followed = None if request is None else self._followed.get(request)
+                if request is not None and followed is not None:
+                    request.deadline = followed.deadline(now)  # the silence begins anew
             if followed is None:
                 self._statistics.late_replies += is_item
             elif not is_item:
@@ -227,12 +251,6 @@ class Requests:
                 followed.items.append(payload)
                 followed.wake()
         return 0
-
-    def _restart_silence(self, outbox: Outbox, number: int, followed: FollowedRequest, now: float) -> None:
-        pending = outbox.requests.get(number)
-        if pending is not None and followed.idle_s < inf:
-            future, _, route, timeout_s = pending
-            outbox.requests[number] = (future, followed.deadline(now), route, timeout_s)
 
 
 class FollowedRequest:
@@ -261,6 +279,22 @@ class FollowedRequest:
         """When the request ends if nothing more arrives."""
         return min(self.until, now + self.idle_s)
 
+    @property
+    def offset(self) -> int | None:
+        """How many items of the stream have arrived; None if this is no stream."""
+        return None if self.sink is None else self.sink.offset
+
+    def begin(self) -> tuple[tuple[Kind, bytes], ...]:
+        """The records that ask the handler's node for signs of work, and for items."""
+        options: tuple[tuple[Kind, bytes], ...] = ()
+        if self.idle_s < inf:
+            interval_ms = max(1, int(min(self.idle_s * 1000 / WORDS_IN_SILENCE, MAX_TTL_MS)))
+            options += ((WATCH, encode_watch(interval_ms)),)
+        if self.sink is not None:
+            granted = self.sink.begin()
+            options += ((Kind.CREDIT, encode_credit(granted.items, granted.size)),)
+        return options
+
     def report(self, progress: Progress | None) -> None:
         """Call ``on_progress``, if there is one."""
         if progress is None or self.on_progress is None:
@@ -288,7 +322,7 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     step = 1 << max(0, wanted_ms.bit_length() - 5)
     ttl_ms = -(-wanted_ms // step) * step
     if ttl_ms > MAX_TTL_MS:
-        return 0, LONGEST_S, float_info.max
+        return 0, LONGEST_S, inf
     step = 1 << max(0, (ttl_ms - 1).bit_length() - 5)
     return ttl_ms, (ttl_ms - step) / 1000, ttl_ms / 1000
 

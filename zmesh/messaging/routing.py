@@ -1,8 +1,8 @@
 """Routing by capability: chooses the agent that gets a message or a request.
 
 ``Router`` chooses, by the strategies and circuit breakers of ``zmesh.core.routing``. The candidates for a capability
-are determined once after each change of the mesh. ``CapabilityRoute`` is for plain messages, ``CapabilityRequester``
-for requests, which may go to a second agent. ``LoadReports`` tells other nodes how busy the agents here are.
+are determined once after each change of the mesh. ``CapabilityRoute`` is for plain messages. ``LoadReports`` tells
+other nodes how busy the agents here are.
 """
 
 from __future__ import annotations
@@ -10,27 +10,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextvars import copy_context
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from heapq import nlargest
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
 from zmesh.core.membership.messages import MAX_LOAD, MAX_LOADS
 from zmesh.core.routing import (
-    MAX_ATTEMPTS,
-    AskAgent,
-    AttemptOutcome,
     Chooser,
-    FinishRequest,
-    PlanEffect,
-    RequestPlan,
     Target,
 )
-from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
+from zmesh.errors import NetworkError, UnknownAgent, UsageError
 from zmesh.interfaces import Loads
 from zmesh.messaging.arguments import checked_capability
 from zmesh.messaging.delivery_status import Receipt
@@ -38,12 +30,10 @@ from zmesh.messaging.late_links import LateLinks
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.requests import is_callers_error
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import AgentMessage, Capability, Choice, MessagePriority, MessageType
+from zmesh.model import Capability, Choice, MessagePriority, MessageType
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
-from zmesh.statistics import Counters
 from zmesh.wire.data import Kind
 from zmesh.wire.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 
@@ -145,7 +135,8 @@ class Router:
                 choice = Choice.LEAST_OUTSTANDING
         if self._sending and choice in LOAD_AWARE:
             self.settle()
-        return pool.chooser.choose(candidates, choice, _key(capability, from_agent))
+        is_usual = capability.key == "" and capability.choice in UNKEYED
+        return pool.chooser.choose(candidates, choice, "" if is_usual else _key(capability, from_agent))
 
     def choose_punctual(self, capability: Capability, from_agent: int) -> int | None:
         """An agent with the capability whose node is not late; None if there is none."""
@@ -283,7 +274,7 @@ class Router:
         destination.outstanding -= 1
         breaker = destination.breaker
         if has_failed is False:
-            destination.load = self.outbox_to(destination).loads.get(destination.agent_id, 0)
+            destination.load = (destination.outbox or self.outbox_to(destination)).loads.get(destination.agent_id, 0)
         jitter = self._chance.random() if has_failed else 0.0
         if not breaker.ended(self.clock(), has_failed, was_probe=was_probe, jitter=jitter):
             return
@@ -370,6 +361,7 @@ def _key(capability: Capability, from_agent: int) -> str:
 
 
 CHOICES: Final = dict.fromkeys(Choice)
+UNKEYED: Final = frozenset(Choice).difference(KEYED)
 
 
 MAX_STRETCH: Final = 64  # messages in a row to one agent
@@ -532,221 +524,3 @@ class LoadReports:
             if heard is not self._heard.get(node_id, ()):
                 self._router.take_loads(node_id, dict(heard))
         self._heard = there
-
-
-AskOne = Callable[[int, float], Awaitable[AgentMessage]]  # agent id, seconds left
-Choose = Callable[[Sequence[Destination]], Destination]  # given the agents that were tried, returns another
-
-
-class CapabilityRequester:
-    """Sends requests to agents that the router chooses."""
-
-    def __init__(self, router: Router, statistics: Counters, clock: Callable[[], float]) -> None:
-        self.router = router
-        self.statistics = statistics
-        self.clock = clock
-
-    async def request(
-        self,
-        from_agent: int,
-        capability: Capability,
-        ask: AskOne,
-        timeout_s: float,
-        *,
-        idempotent: bool,
-        hedge_after_s: float | None,
-    ) -> AgentMessage:
-        """The answer of an agent with the capability. Raises as ``Agent.request`` does."""
-        deadline = self.clock() + timeout_s
-        choose = partial(self.router.choose, capability, from_agent)
-        if not idempotent:
-            return await self._ask_once(choose, ask, deadline)
-        plan = RequestPlan(idempotent=idempotent, hedge_after_s=hedge_after_s)
-        return await _Attempts(self, plan, choose, ask, deadline).run()
-
-    async def _ask_once(self, choose: Choose, ask: AskOne, deadline: float) -> AgentMessage:
-        """Send a request to one agent. If that agent was closed before it could begin, another one gets the request."""
-        tried: list[Destination] = []
-        closed: UnknownAgent | None = None
-        while True:
-            try:
-                tried.append(choose(tried))
-            except UnknownAgent as error:
-                raise closed or error from None
-            try:
-                return await self.ask_one(tried[-1], ask, deadline - self.clock())
-            except UnknownAgent as error:
-                if len(tried) == MAX_ATTEMPTS:
-                    raise
-                closed = error
-            self.statistics.requests_failed_over += 1
-
-    async def ask_one(self, destination: Destination, ask: AskOne, timeout_s: float) -> AgentMessage:
-        """Ask one agent, and report the result to its circuit breaker."""
-        router = self.router
-        was_probe = router.begin(destination)
-        has_failed: bool | None = None
-        try:
-            answer = await ask(destination.agent_id, timeout_s)
-            has_failed = False
-        except (HandlerFailed, PeerLost, RequestTimeout, UnknownAgent) as error:
-            has_failed = None if is_callers_error(error) else True
-            raise
-        finally:
-            router.ended(destination, has_failed, was_probe=was_probe)
-        return answer
-
-
-class _Attempts:
-    """One request that may go to several agents, as its ``RequestPlan`` says.
-
-    The caller's own task makes the first attempt, so a request that is answered in time costs no task. Each further
-    attempt is a task. If one of those decides the request, it interrupts the caller as ``asyncio.timeout`` does.
-    """
-
-    def __init__(
-        self,
-        asking: CapabilityRequester,
-        plan: RequestPlan,
-        choose: Choose,
-        ask: AskOne,
-        deadline: float,
-    ) -> None:
-        self._asking = asking
-        self._plan = plan
-        self._choose = choose
-        self._ask = ask
-        self._deadline = deadline
-        self._context = copy_context()  # of the caller: its deadline and its span
-        self._tried: list[Destination] = []
-        self._open: dict[int, tuple[Outbox, int]] = {}  # by attempt: its link, and the least number of its record
-        self._tasks: dict[int, asyncio.Task[AgentMessage]] = {}
-        self._hedges: dict[int, None] = {}
-        self._ends: dict[int, AgentMessage | BaseException] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._decisive: int | None = None  # the attempt whose end is that of the request
-        self._waiting: asyncio.Future[Any] | None = None  # the caller's task during the first attempt; then a future
-
-    async def run(self) -> AgentMessage:
-        """Return the answer. In any case, all other attempts are cancelled."""
-        watchers, now = self._asking.router.late.watchers, self._asking.clock()
-        first, caller = self._choose(()), asyncio.current_task()
-        if caller is None:
-            raise UsageError("a request is awaited in a task of asyncio")
-        self._plan.begin(now)
-        self._note(0, first)
-        self._waiting, cancellations = caller, caller.cancelling()
-        watchers[self._look] = None
-        try:
-            self._set_timer(now)
-            end: AgentMessage | BaseException
-            try:
-                end = await self._asking.ask_one(first, self._ask, self._deadline - now)
-            except (NetworkError, asyncio.CancelledError) as error:
-                end = error
-            self._waiting = None
-            if self._decisive is not None:  # ``_decide`` has cancelled the caller
-                if caller.uncancel() > cancellations:
-                    raise asyncio.CancelledError
-            elif isinstance(end, AgentMessage):
-                return end
-            elif isinstance(end, asyncio.CancelledError):
-                raise end
-            else:
-                self._ended(0, end)
-            if self._decisive is None:
-                self._waiting = asyncio.get_running_loop().create_future()
-                await self._waiting
-            return self._result()
-        finally:
-            del watchers[self._look]
-            self._waiting = None
-            if self._timer is not None:
-                self._timer.cancel()
-            while self._tasks:
-                self._tasks.popitem()[1].cancel()
-
-    def _look(self) -> None:
-        """Ask one more agent if the nodes of all that have the request are late."""
-        is_late = self._asking.router.late.is_late
-        if self._decisive is not None or not all(is_late(*sent) for sent in self._open.values()):
-            return
-        failed = [attempt for attempt, end in self._ends.items() if isinstance(end, HandlerFailed)]
-        if failed:  # that is an answer too, and no better one is in sight
-            self._decide(failed[0])
-        else:
-            self._perform(self._plan.all_late(self._asking.clock()))
-
-    def _hedge(self, due: float) -> None:
-        self._perform(self._plan.handle_timeout(due))
-
-    def _ended(self, attempt: int, end: AgentMessage | BaseException) -> None:
-        del self._open[attempt]
-        self._ends[attempt] = end
-        self._perform(self._plan.ended(self._asking.clock(), attempt, _outcome(end)))
-
-    def _task_ended(self, attempt: int, task: asyncio.Task[AgentMessage]) -> None:
-        end = asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
-        if self._tasks.pop(attempt, None) is not None and self._decisive is None:
-            self._ended(attempt, end)
-
-    def _perform(self, effects: Sequence[PlanEffect]) -> None:
-        """Carry out what the plan says. Attempts are cancelled only when the request ends, which ``run`` does."""
-        for effect in effects if self._decisive is None else ():
-            if isinstance(effect, AskAgent):
-                self._begin(effect.attempt)
-            elif isinstance(effect, FinishRequest):
-                self._decide(effect.attempt)
-
-    def _begin(self, attempt: int) -> None:
-        router = self._asking.router
-        late = [tried.node_id for tried in self._tried if tried.node_id in router.late.nodes]
-        try:
-            destination = self._choose(self._tried + router.on_nodes(late) if late and self._open else self._tried)
-        except NetworkError:
-            self._perform(self._plan.nobody_left(attempt))
-            return
-        asking, now = self._asking, self._asking.clock()
-        if self._open:
-            self._hedges[attempt] = None
-            asking.statistics.requests_hedged += 1
-        else:
-            asking.statistics.requests_failed_over += 1
-        self._note(attempt, destination)
-        answer = asking.ask_one(destination, self._ask, self._deadline - now)
-        self._tasks[attempt] = asyncio.get_running_loop().create_task(answer, context=self._context.copy())
-        self._tasks[attempt].add_done_callback(partial(self._task_ended, attempt))
-        self._set_timer(now)
-
-    def _note(self, attempt: int, destination: Destination) -> None:
-        outbox = self._asking.router.outbox_to(destination)
-        self._tried.append(destination)
-        self._open[attempt] = outbox, outbox.next_record
-
-    def _set_timer(self, now: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        due = self._plan.next_deadline()
-        self._timer = None if due is None else asyncio.get_running_loop().call_later(due - now, self._hedge, due)
-
-    def _decide(self, attempt: int) -> None:
-        self._decisive, waiting = attempt, self._waiting
-        if 0 in self._open and waiting is not None:
-            waiting.cancel()
-        elif waiting is not None and not waiting.done():
-            waiting.set_result(None)
-
-    def _result(self) -> AgentMessage:
-        end = self._ends[self._decisive or 0]
-        if isinstance(end, BaseException):
-            raise end
-        self._asking.statistics.hedges_won += self._decisive in self._hedges
-        return end
-
-
-def _outcome(end: AgentMessage | BaseException) -> AttemptOutcome:
-    if isinstance(end, AgentMessage) or is_callers_error(end):
-        return AttemptOutcome.ANSWERED
-    if isinstance(end, PeerLost | UnknownAgent):
-        return AttemptOutcome.LOST
-    return AttemptOutcome.TIMED_OUT if isinstance(end, RequestTimeout) else AttemptOutcome.FAILED

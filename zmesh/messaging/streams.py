@@ -1,153 +1,31 @@
-"""``Stream``: the answer to one request in items.
-
-``RequestOpener`` sends the requests for streams, and those with ``on_progress`` or ``idle_timeout_s``: requests about
-which records arrive before the answer.
-"""
+"""``Stream``: the answer to one request in items."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
 from copy import copy
 from math import inf
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypedDict
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
+from zmesh.core.streams import StreamSink
 from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
+from zmesh.messaging.arguments import check_destination
 from zmesh.messaging.handlers import NOT_RESUMABLE
-from zmesh.messaging.late_links import LateLinks
-from zmesh.messaging.outbox import Route
-from zmesh.messaging.requests import DEADLINE, TOO_LATE, FollowedRequest, OnProgress, Requests, no_answer, ttl_of
-from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType
+from zmesh.messaging.outbox import OpenRequest
+from zmesh.messaging.requester import LEAST_TIMEOUT_S, Requester, Terms
+from zmesh.messaging.requests import FollowedRequest, OnProgress
+from zmesh.messaging.routing import Destination
+from zmesh.model import Capability
 from zmesh.process.loop import LoopThread
-from zmesh.wire.data import Kind, encode_credit, encode_watch
-from zmesh.wire.limits import MAX_TTL_MS
+from zmesh.wire.data import Kind, encode_credit
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
 
-WORDS_IN_SILENCE = 4  # signs of work that a handler's node sends within ``idle_timeout_s``: some may be late
-
-RouteTo = Callable[[int, int, Kind, MessageType, MessagePriority, int], Route]
-Append = Callable[[Route, bytes, int | None], Awaitable[int]]  # the last is the offset of a stream
-
-
-class OpenRequest(NamedTuple):
-    route: Route
-    number: int
-    future: asyncio.Future[AgentMessage]
-
-
-class RequestOpener:
-    """Opens requests that are followed until their answer arrives."""
-
-    def __init__(
-        self,
-        runtime: NodeRuntime,
-        requests: Requests,
-        append: Append,
-        route_to: RouteTo,
-        check_alive: Callable[[str], None],
-    ) -> None:
-        self._runtime = runtime
-        self._requests = requests
-        self._append = append
-        self._route_to = route_to
-        self._check_alive = check_alive
-        self.tracing = runtime.tracing
-        self.clock = runtime.clock
-        self.loop = runtime.loop
-        self.thread = LoopThread(runtime.loop)
-
-    def until(self, timeout_s: float | None) -> float:
-        """The deadline of a request that is made now: no later than that of the handler that makes it."""
-        inherited = DEADLINE.get()
-        asked = inf if timeout_s is None else self.clock() + timeout_s
-        return asked if inherited is None else min(asked, inherited)
-
-    async def request(
-        self, from_agent: int, to: int, data: bytes, priority: MessagePriority, followed: FollowedRequest
-    ) -> AgentMessage:
-        """Make a request, and wait for its answer. Raises as ``Agent.request`` does."""
-        opened = await self.open(from_agent, to, Kind.REQUEST, data, priority, followed)
-        try:
-            return await opened.future
-        except asyncio.CancelledError:
-            self.give_up(opened)
-            raise
-        except RequestTimeout:
-            raise self.silence(to, followed) from None
-        finally:
-            self.forget(opened)
-
-    async def open(
-        self, from_agent: int, to: int, kind: Kind, data: bytes, priority: MessagePriority, followed: FollowedRequest
-    ) -> OpenRequest:
-        """Send a REQUEST, or a STREAM from the offset that its sink has reached. Raises as ``Agent.request`` does."""
-        left_s = self._left_s(to, followed)
-        ttl_ms = ttl_of(followed.until - self.clock())[0] if followed.until < inf else 0
-        route = self._route_to(from_agent, to, kind, MessageType.QUERY, priority, ttl_ms)
-        outbox = route.outbox
-        self._check_alive(outbox.origin.node_id)
-        offset = followed.sink.offset if followed.sink is not None else None
-        number = await self._requests.begin(route, self._append(route, data, offset), left_s)
-        self._requests.follow(outbox, number, followed)
-        if self.tracing.is_on:
-            self.tracing.request_sent(f"{outbox.receipt_prefix}{number:x}")
-        if followed.idle_s < inf:
-            interval_ms = max(1, int(min(followed.idle_s * 1000 / WORDS_IN_SILENCE, MAX_TTL_MS)))
-            outbox.append_about(Kind.WATCH, route, number, encode_watch(interval_ms))
-        if followed.sink is not None:
-            granted = followed.sink.begin()
-            outbox.append_about(Kind.CREDIT, route, number, encode_credit(granted.items, granted.size))
-        opened = OpenRequest(route, number, self._requests.expect(route, number, max(0.0, self._left_s(to, followed))))
-        opened.future.add_done_callback(followed.wake)
-        return opened
-
-    def grant(self, opened: OpenRequest, items: int, size: int) -> None:
-        """Allow the handler to send this many items and bytes of the stream."""
-        opened.route.outbox.append_about(Kind.CREDIT, opened.route, opened.number, encode_credit(items, size))
-
-    def give_up(self, opened: OpenRequest) -> None:
-        """Cancel the request, unless it has ended."""
-        self._requests.give_up(opened.route.outbox, opened.number)
-        self.forget(opened)
-
-    def forget(self, opened: OpenRequest) -> None:
-        """Stop following a request, which has ended."""
-        self._requests.unfollow(opened.route.outbox, opened.number)
-
-    def silence(self, to: int, followed: FollowedRequest) -> RequestTimeout:
-        """The error of a request that timed out: after too long a silence, or at its deadline."""
-        if self.clock() < followed.until:
-            ended_at, stall_s = self._requests.stall
-            if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
-                return RequestTimeout(
-                    f"this process stood still for {stall_s:.1f} s, and so heard nothing from agent {to} within "
-                    f"{followed.idle_s:g} s: it was suspended, or something has blocked its event loop"
-                )
-            return RequestTimeout(f"agent {to} was silent for {followed.idle_s:g} s: no answer, and no sign of work")
-        if followed.timeout_s is None:
-            return RequestTimeout(TOO_LATE)
-        return no_answer(to, followed.timeout_s)
-
-    def _left_s(self, to: int, followed: FollowedRequest) -> float:
-        now = self.clock()
-        if followed.until <= now:
-            raise self.silence(to, followed)
-        return followed.deadline(now) - now
-
-
+WINDOW_BYTES: Final = 1024 * 1024  # of items that a consumer has not taken; a link begins with as much credit
 RETRY_S: Final = 0.05  # between attempts to resume a stream whose node was lost
-
-
-class Detour(NamedTuple):
-    """How a stream finds another agent when its node is late. ``choose`` returns None if there is none."""
-
-    late: LateLinks
-    choose: Callable[[], int | None]
 
 
 class _Attempt(NamedTuple):
@@ -165,32 +43,29 @@ class Stream:
 
     def __init__(
         self,
-        opener: RequestOpener,
-        from_agent: int,
+        requester: Requester,
         to: int | Capability,
-        choose: Callable[[], Awaitable[int]],
         payload: bytes,
-        priority: MessagePriority,
-        followed: FollowedRequest,
+        terms: Terms,
+        timeout_s: float | None,
+        on_progress: OnProgress | None,
         *,
         resume: bool,
-        may_move: bool,
-        detour: Detour | None = None,
+        ahead: int,
     ) -> None:
-        """``choose`` returns the agent to ask, each time, and raises ``UnknownAgent`` if there is no other.
-
-        ``followed`` has a sink. With ``may_move`` another agent may be asked until the first item has arrived.
-        """
-        self._opener = opener
-        self._from_agent = from_agent
+        self._requester = requester
+        self._requests = requests = requester.requests
+        self._runtime = requester.runtime
+        self._thread = LoopThread(requester.runtime.loop)
         self._to = to
-        self._choose = choose
         self._payload = payload
-        self._priority = priority
-        self._followed = followed
+        self._terms = terms
+        sink = StreamSink(ahead, WINDOW_BYTES)
+        self._followed = FollowedRequest(requests.until(timeout_s), terms.idle_s, on_progress, sink, timeout_s)
         self._resume = resume
-        self._may_move = may_move
-        self._detour = detour
+        self._tried: list[Destination] = []
+        # The capability, if another of its agents may be asked when a node is late.
+        self._detour = to if isinstance(to, Capability) and (resume or terms.idempotent) else None
         self._next_agent: int | None = None  # to be asked now, because the node of the present one is late
         self._earlier: _Attempt | None = None  # on a late node; it stays open until the present agent has an item
         self._agent_id = 0
@@ -205,21 +80,21 @@ class Stream:
 
     @property
     def _came(self) -> int:
-        return self._followed.sink.offset if self._followed.sink is not None else 0
+        return self._followed.offset or 0
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> bytes:
-        self._opener.thread.check()
+        self._thread.check()
         followed = self._followed
         if self._is_over:
             raise StopAsyncIteration
         if followed.waiter is not None:
             raise UsageError("another task waits for an item of this stream already")
         try:
-            if followed.items and followed.until < inf and self._opener.clock() >= followed.until:
-                raise self._opener.silence(self._agent_id, followed)
+            if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
+                raise self._requests.silence(self._agent_id, followed)
             while not followed.items:
                 await self._go_on()
                 followed = self._followed
@@ -229,7 +104,8 @@ class Stream:
         item = followed.items.popleft()
         granted = None if followed.sink is None else followed.sink.take(len(item))
         if granted is not None and self._opened is not None and not self._opened.future.done():
-            self._opener.grant(self._opened, granted.items, granted.size)
+            route, credit = self._opened.route, encode_credit(granted.items, granted.size)
+            route.outbox.append_about(Kind.CREDIT, route, self._opened.number, credit)
         return item
 
     async def _go_on(self) -> None:
@@ -241,7 +117,7 @@ class Stream:
             await self._wait()
             await self._avoid_late_node()
         else:
-            self._opener.forget(opened)
+            self._requests.unfollow(opened)
             self._opened = None
             error = opened.future.exception()
             if error is None:
@@ -253,8 +129,8 @@ class Stream:
         followed, earlier = self._followed, self._earlier
         if self._opened is not None and self._opened.future.done():
             return
-        watchers = self._detour.late.watchers if self._detour is not None else {}
-        followed.waiter = self._opener.loop.create_future()
+        watchers = self._requester.router.late.watchers if self._detour is not None else {}
+        followed.waiter = self._runtime.loop.create_future()
         if earlier is not None:
             earlier.followed.waiter = followed.waiter
         watchers[self._look] = None
@@ -272,8 +148,9 @@ class Stream:
         opened, detour = self._opened, self._detour
         if opened is None or detour is None or (self._came and not self._resume) or self._next_agent is not None:
             return
-        if detour.late.is_late(opened.route.outbox, opened.number):
-            self._next_agent = detour.choose()
+        router, outbox = self._requester.router, opened.route.outbox
+        if router.late.is_late(outbox, outbox.number_of(opened)):
+            self._next_agent = router.choose_punctual(detour, self._requester.agent_id)
             if self._next_agent is not None:
                 self._followed.wake()
 
@@ -297,52 +174,69 @@ class Stream:
         late = self._followed
         followed = FollowedRequest(late.until, late.idle_s, late.on_progress, copy(late.sink), late.timeout_s)
         try:
-            other = await self._opener.open(
-                self._from_agent, agent_id, Kind.STREAM, self._payload, self._priority, followed
-            )
+            other = await self._open_at(agent_id, followed)
         except NetworkError:
             return
         if late.items or opened.future.done():  # while this waited for credit
-            self._opener.give_up(other)
+            self._requests.give_up(other)
             return
         if self._earlier is None:
             self._earlier = _Attempt(self._agent_id, opened, late)
         else:
-            self._opener.give_up(opened)
+            self._requests.give_up(opened)
         self._agent_id, self._opened, self._followed = agent_id, other, followed
 
     def _go_back(self, earlier: _Attempt) -> None:
         if self._opened is not None:
-            self._opener.give_up(self._opened)
+            self._requests.give_up(self._opened)
         self._agent_id, self._opened, self._followed = earlier
         self._earlier = None
 
     def _drop_earlier(self) -> None:
         if self._earlier is not None:
-            self._opener.give_up(self._earlier.opened)
+            self._requests.give_up(self._earlier.opened)
             self._earlier = None
 
     # -- opening, and opening again ------------------------------------------------------------------------------------
 
     async def _open(self) -> OpenRequest:
-        tracing = self._opener.tracing
+        tracing = self._runtime.tracing
         if tracing.is_on and self._span is None:
-            self._span = tracing.begin_stream(self._to, self._from_agent, self._payload)
+            self._span = tracing.begin_stream(self._to, self._requester.agent_id, self._payload)
         if self._span is None:
             return await self._ask()
         with tracing.within(self._span):
             return await self._ask()
 
     async def _ask(self) -> OpenRequest:
-        self._agent_id = await self._choose()
-        return await self._opener.open(
-            self._from_agent, self._agent_id, Kind.STREAM, self._payload, self._priority, self._followed
-        )
+        check_destination(self._to)
+        self._agent_id = await self._choose(self._to) if isinstance(self._to, Capability) else self._to
+        return await self._open_at(self._agent_id, self._followed)
+
+    async def _choose(self, to: Capability) -> int:
+        """Another agent with each call, until all have been asked. Raises ``UnknownAgent``."""
+        requester, now = self._requester, self._runtime.clock()
+        await requester.until_known(to, max(self._followed.deadline(now) - now, LEAST_TIMEOUT_S))
+        try:
+            self._tried.append(requester.router.choose(to, requester.agent_id, self._tried))
+        except UnknownAgent:
+            self._tried.clear()  # an agent that returns may be asked again
+            raise
+        return self._tried[-1].agent_id
+
+    async def _open_at(self, agent_id: int, followed: FollowedRequest) -> OpenRequest:
+        """Request the items behind those that have arrived. Raises as ``Agent.request`` does."""
+        left_s = followed.until - self._runtime.clock()
+        if left_s <= 0:
+            raise self._requests.silence(agent_id, followed)
+        opened = await self._requester.open(agent_id, self._payload, self._terms, left_s, followed)
+        opened.future.add_done_callback(followed.wake)
+        return opened
 
     async def _go_on_after(self, error: BaseException) -> OpenRequest:
         """Continue with another agent, or with the same one once it is back. Raises the error if neither is allowed."""
         # An agent that was closed before it got to the request has not begun it, so another agent may always have it.
-        may_move = self._may_move or (isinstance(error, UnknownAgent) and isinstance(self._to, Capability))
+        may_move = isinstance(self._to, Capability) and (self._terms.idempotent or isinstance(error, UnknownAgent))
         while may_move and not self._came and isinstance(error, PeerLost | UnknownAgent):
             try:
                 return await self._open()
@@ -356,7 +250,7 @@ class Stream:
 
     async def _again(self) -> OpenRequest:
         """Request the rest of the items once the agent is back. Raises as ``Agent.request`` does."""
-        clock = self._opener.clock
+        clock = self._runtime.clock
         deadline = self._followed.deadline(clock())
         while True:
             try:
@@ -375,23 +269,23 @@ class Stream:
         if isinstance(error, PeerLost):
             return PeerLost(f"{error}; {had}")
         if isinstance(error, RequestTimeout):
-            return self._opener.silence(self._agent_id, self._followed)
+            return self._requests.silence(self._agent_id, self._followed)
         return error
 
     async def aclose(self) -> None:
         """Take no more items. The handler is cancelled, if it still runs. A second call does nothing."""
-        self._opener.thread.check()
+        self._thread.check()
         self._close()
 
     def _close(self, error: BaseException | None = None) -> None:
         self._is_over = True
         if self._span is not None:
-            self._opener.tracing.end(self._span, error)
+            self._runtime.tracing.end(self._span, error)
             self._span = None
         self._followed.items.clear()
         self._drop_earlier()
         if self._opened is not None:
-            self._opener.give_up(self._opened)
+            self._requests.give_up(self._opened)
             self._opened = None
 
     async def __aenter__(self) -> Self:
@@ -405,37 +299,12 @@ class Stream:
     def __del__(self) -> None:
         opened = self._opened
         if self._span is not None:
-            self._opener.tracing.end(self._span)
+            self._runtime.tracing.end(self._span)
         if opened is not None:  # the garbage collector may run in any thread
             with contextlib.suppress(RuntimeError):  # the loop is closed, and its requests have ended
-                self._opener.loop.call_soon_threadsafe(self._opener.give_up, opened)
+                self._runtime.loop.call_soon_threadsafe(self._requests.give_up, opened)
 
 
 def _has_succeeded(opened: OpenRequest) -> bool:
     future = opened.future
     return future.done() and not future.cancelled() and future.exception() is None
-
-
-class RequestOptions(TypedDict, total=False):
-    """Keyword arguments of ``Agent.request`` that few requests need."""
-
-    idempotent: bool
-    """The handler may run twice: if the agent of a capability is lost, or its node is late with its acknowledgement,
-    another one is asked."""
-
-    hedge_after_s: float
-    """Ask a second agent if the first has not answered after this many seconds. Only with ``idempotent``."""
-
-    idle_timeout_s: float
-    """Fail after this long without an answer, progress, or a sign of work. The handler's node sends signs of work by
-    itself while the handler waits. Without ``timeout_s`` the request may last as long as they arrive."""
-
-    on_progress: OnProgress
-    """Called with a ``zmesh.Progress`` for each ``message.progress`` of the handler."""
-
-
-def check_options(options: RequestOptions) -> None:
-    """Raises ``TypeError`` for an unknown argument."""
-    for name in options:
-        if name not in RequestOptions.__annotations__:
-            raise TypeError(f"request() got an unexpected keyword argument {name!r}")
