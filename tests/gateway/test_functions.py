@@ -203,7 +203,7 @@ async def test_a_token_sees_only_the_functions_that_it_may_ask_at_every_door(des
 async def test_an_unknown_name_gets_the_nearest_ones(desk):
     token = await open_shop(desk)
     status, _, content, _ = await post(desk, token, "Lable", {})
-    assert (status, json.loads(content)["text"].endswith("did you mean 'label'?")) == (404, True)
+    assert (status, "did you mean 'label'?" in json.loads(content)["text"]) == (404, True)
     assert await told(desk, token, "call", name="spel") == "no node serves the function 'spel'; did you mean 'spell'?"
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 MARK: Final = "function"  # the key in the metadata of an agent that serves one
 ASK: Final = "ask"
 ALL_KNOWN: Final = "; capabilities known: "  # in the registry's error
-ALONE: Final = " (this node has met no other one)"
+ALONE: Final = " (no other node of the mesh has been found)"
 MOST_PROGRESS: Final = 100  # reports that wait for a slow reader; then the oldest are dropped
 MOST_NAMED: Final = 10  # functions in the text of an error
 
