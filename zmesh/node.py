@@ -136,7 +136,7 @@ class Node:
             self.registry,
             credentials,
             self._link_to,
-            lambda: self.control.statistics().incidents,
+            self._planes.incident_counts,
             is_client=config.client,
         )
         self.audit_search = AuditSearch(self.plane, self.registry, credentials.audit, self._link_to)
@@ -391,6 +391,10 @@ class Node:
             is_strong_leaderless=is_voter and not leader,
             request_times=plane.requests.times.frozen(),
             loop_delays=plane.runtime.loop_delays.frozen(),
+            refused_by_policy=self.access.refused_total,
+            refused_if_enforced=self.access.observed_total,
+            refused_connections=self.auditor.refused_connections(),
+            audit_unsigned_s=self.auditor.unsigned_s,
             nodes_missing=len(status.missing),
             is_in_minority=status.has_majority is False,
         )

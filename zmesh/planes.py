@@ -230,6 +230,9 @@ class OpenPlanes(Protocol):
     def problems(self) -> list[Incident]:
         """The lasting faults of the control plane and of the carrier."""
 
+    def incident_counts(self) -> Mapping[str, int]:
+        """How often each kind of incident has happened there."""
+
     def policy(self) -> PolicyOrder | None:
         """The policy that this machine had stored at the start. A ``PolicyNotice`` reports each later one."""
 

@@ -162,6 +162,10 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     loop_delays: Durations = Durations()  # how late the event loop ran a timer, measured 50 times a second
     nodes_missing: int = 0  # nodes that cannot be reached from this one: see ``network.coordinator.status()``
     is_in_minority: bool = False  # too few of the nodes with the strong keys can be reached: strong calls are refused
+    refused_by_policy: int = 0  # messages and other acts that the policy in force has refused here
+    refused_if_enforced: int = 0  # those that were allowed, and that an observed policy would have refused
+    refused_connections: int = 0  # connections and handshakes of programs that are not members, or are revoked
+    audit_unsigned_s: int = 0  # the age of this node's oldest entry in the audit log that no other node has signed
 
 
 class NodeActivity(Struct, frozen=True, kw_only=True):

@@ -133,6 +133,22 @@ def loop_series(node: str, blocked_s: float, *, has_long_block: bool = False) ->
     ]
 
 
+GUARDS: Final = {  # by node: its alert, if any, and its series
+    "refusing": ("PolicyRefuses", "refusals_total", ',cause="policy"', "0+0x9 1+0x30"),
+    "long ago": ("", "refusals_total", ',cause="policy"', "5+0x40"),
+    "observing": ("ObservedPolicyWouldRefuse", "refusals_total", ',cause="observed_policy"', "0+1x40"),
+    "guessed at": ("StrangersRefused", "refusals_total", ',cause="token"', "0+1x40"),
+    "scanned once": ("", "refusals_total", ',cause="connection"', "0+0x9 4+0x30"),
+    "witness": ("AuditLogDamaged", "audit_faults", ',fault="damaged_elsewhere"', "1+0x40"),
+    "full": ("AuditLogNotWritten", "audit_faults", ',fault="not_written"', "1+0x40"),
+    "unsigned": ("AuditLogNotWitnessed", "audit_unsigned_seconds", "", "1800+15x40"),
+    "alone": ("", "audit_unsigned_seconds", "", "1800+15x40"),
+    "ending": ("CertificateEnds", "certificate_left_seconds", "", "86400+0x40"),
+    "renewed": ("", "certificate_left_seconds", "", "20000000+0x40"),
+    "authority": ("CertificateEnds", "machine_certificate_left_seconds", ',machine="attic"', "86400+0x40"),
+}
+
+
 def test_the_alerts_fire_for_what_they_name_and_not_for_a_node_that_is_well(tmp_path: Path) -> None:
     try:
         promtool = Path(installed_prometheus()).with_name("promtool")
@@ -142,6 +158,10 @@ def test_the_alerts_fire_for_what_they_name_and_not_for_a_node_that_is_well(tmp_
     series = [*loop_series("well", 0.7), *loop_series("often", 5.0), *loop_series("once", 0.7, has_long_block=True)]
     series += [{"series": f'zmesh_problems{{node_id="{kind}",kind="{kind}"}}', "values": "1+0x40"} for kind in problems]
     firing = problems | {"often": "LoopBlocked", "once": "LoopBlocked"}
+    for node, (alert, name, labels, values) in GUARDS.items():
+        series.append({"series": f'zmesh_{name}{{node_id="{node}"{labels}}}', "values": values})
+        firing |= {node: alert} if alert else {}
+    series.append({"series": 'zmesh_nodes{node_id="unsigned",status="active"}', "values": "2+0x40"})
     expected = {
         "expr": 'sum by (alertname, node_id) (ALERTS{alertstate="firing"})',
         "eval_time": "7m",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +18,7 @@ from tests.gateway.gateways import gateway, new_token, shown
 from tests.integration.meshes import Mesh, agents, in_loop, node_of, until
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
+from zmesh.model import now_ms
 from zmesh.statistics import Counters
 
 
@@ -76,10 +78,37 @@ async def test_messages_delays_and_losses_are_counted(tmp_path: Path) -> None:
 async def test_all_statistics_are_metrics(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         found = collected(await mesh.node("a"))
-    assert sum("total" in name for name in found) == len(Counters.__struct_fields__)
+    assert sum("total" in name and "refusals_total" not in name for name in found) == len(Counters.__struct_fields__)
     others = set(zmesh.Statistics.__struct_fields__) - set(Counters.__struct_fields__)
     roles = {name for name in others if name.startswith("is_strong_")}  # of one metric
-    assert others - roles == metrics.GAUGES.keys() | metrics.HISTOGRAMS.keys()
+    assert others - roles == metrics.GAUGES.keys() | metrics.HISTOGRAMS.keys() | metrics.REFUSALS.keys()
+
+
+@in_loop
+async def test_refusals_the_audit_log_and_certificates_are_metrics(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (network, client):
+        keystore, keys = zmesh.security.Keystore(tmp_path, "default"), zmesh.security.NodeKeys.generate()
+        keystore.authority().issue("attic", keys.curve_public, keys.signing_public, now_ms() - 350 * 86_400_000)
+        before = collected(network)
+        assert [before[f"zmesh_refusals_total {cause}"] for cause in ("token", "policy", "connection")] == [0, 0, 0]
+        assert (before["zmesh_audit_faults damaged"], before["zmesh_certificate_left_seconds"] > 3e7) == (0, True)
+        assert round(before["zmesh_machine_certificate_left_seconds attic"] / 86_400) == 15
+        async with client.get("/metrics", headers={"Authorization": "Bearer zmt_wrong"}):
+            pass
+        for cause, is_observed in (("observed_policy", True), ("policy", False)):
+            await network.apply_policy(b'[others]\nnodes = ["attic"]\nmay.do = "everything"\n', observe=is_observed)
+            with contextlib.suppress(zmesh.Refused):
+                await network.state.put("key", b"")
+            assert collected(network)[f"zmesh_refusals_total {cause}"] > 0
+        _, writer = await asyncio.open_connection("127.0.0.1", node_of(network).record.tls_port)
+        writer.write(b"this is no handshake\n")
+        await until(lambda: collected(network)["zmesh_refusals_total connection"], "the stranger is counted")
+        writer.close()
+        (log,) = keystore.audit().segments()
+        log.write_bytes(log.read_bytes().replace(b"node.started", b"node.stopped"))
+        await network.check_audit_log()
+        found = collected(network)
+        assert (found["zmesh_refusals_total token"], found["zmesh_audit_faults damaged"]) == (1, 1)
 
 
 @in_loop

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import sqlite3
 from pathlib import Path
@@ -13,6 +14,10 @@ import pytest
 
 import zmesh
 from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, through_door
+from zmesh.process.peer import PeerProcess
+from zmesh.security import Keystore, acting_user
+from zmesh.testing import inspect_node
+from zmesh.upkeep.file_service import service_address
 
 AGENT = ("--agent", "tests.tools.failing_agent:Failing")
 
@@ -103,9 +108,6 @@ def test_the_letters_of_a_stopped_node_are_listed_replayed_and_purged(tmp_path: 
 def test_those_of_a_running_node_are_at_its_prompt_and_its_door(tmp_path: Path) -> None:
     with start_failing(tmp_path) as node:
         asyncio.run(send(tmp_path, node, ["one", "two"]))
-        told = refusal(tmp_path, "list", "--node", "desk")
-        assert "the node 'desk' is running" in told
-        assert "'dead-letters', 'replay N' or 'purge N' at its own prompt" in told
         incident = node.event("incident", kind="dead_letter")
         assert "'zmesh dead-letters list'" in incident["reason"]
 
@@ -205,13 +207,40 @@ def test_an_id_that_nobody_has_is_told(filled: Path) -> None:
         assert b"no agent has the id 999888 now" in said.stderr
 
 
-def test_those_of_a_running_program_are_for_its_own_calls(filled: Path) -> None:
-    async def ask() -> str:
-        config = config_of(filled, node_id="desk")
-        async with zmesh.AgentNetwork(config):
-            return await asyncio.to_thread(refusal, filled, "list", "--node", "desk")
+def test_those_of_a_users_own_program_are_handled_while_it_runs_and_that_is_logged(filled: Path) -> None:
+    shutil.copy(filled / "default/nodes/desk/messages.sqlite", filled / "with the letter")
 
-    assert "in a program of your own, call network.dead_letters()" in asyncio.run(ask())
+    async def ask(*words: str) -> list[dict[str, Any]]:
+        async with zmesh.AgentNetwork(config_of(filled, node_id="desk")) as network:
+            agent = await network.register_agent(12)
+            assert len(await asyncio.to_thread(letters, filled, "list")) == 1
+            assert "no dead letter 7 here" in await asyncio.to_thread(refusal, filled, "purge", "7", "--node", "desk")
+            done = await asyncio.to_thread(letters, filled, *words)
+            assert await network.dead_letters() == []
+            assert words[0] == "purge" or (await anext(aiter(agent))).payload == b"one"
+            return done
+
+    assert asyncio.run(ask("replay", "1", "--to", "12"))[0]["replayed"] == 1
+    shutil.copy(filled / "with the letter", filled / "default/nodes/desk/messages.sqlite")
+    assert asyncio.run(ask("purge", "--all"))[0]["purged"] == 1
+    logged = [each for each in Keystore(filled, "default").audit().entries() if each.event.startswith("dead_letters")]
+    assert [(each.event, each.who) for each in logged] == [
+        (f"dead_letters.{what}", acting_user()) for what in ("replayed", "purged")
+    ]
+
+
+def test_a_program_lets_no_other_user_at_its_files(filled: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ask() -> None:
+        async with zmesh.AgentNetwork(config_of(filled, node_id="desk")) as network:
+            monkeypatch.setattr(PeerProcess, "of", lambda connection: PeerProcess(1, os.geteuid() + 1))
+            reader, writer = await asyncio.open_unix_connection(
+                service_address(filled / "default/nodes/desk", os.getpid())
+            )
+            assert await reader.read(1) == b""
+            writer.close()
+            assert inspect_node(network).incidents_of("refused_unix_connection")
+
+    asyncio.run(ask())
 
 
 def test_it_must_be_said_whose_letters_where_several_nodes_have_journals(filled: Path) -> None:

@@ -12,6 +12,7 @@ import logging
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -250,6 +251,9 @@ class OpenZmqPlanes:
 
     def problems(self) -> list[Incident]:
         return [*self.control.problems(), *self._carrier_incidents.problems()]
+
+    def incident_counts(self) -> Mapping[str, int]:
+        return Counter(self.control.statistics().incidents) + Counter(self._carrier_incidents.counts())
 
     def start_control(self, record: NodeRecord) -> None:
         self._count_turns()

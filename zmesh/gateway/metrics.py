@@ -6,16 +6,19 @@ Nothing runs between two scrapes. Every label has few values: causes, kinds, sta
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
 from zmesh import AgentNetwork
 from zmesh.errors import ConfigurationError, KeystoreError
-from zmesh.model import NodeStatus
+from zmesh.incidents import IncidentKind
+from zmesh.model import NodeStatus, now_ms
 from zmesh.security import Keystore
 from zmesh.statistics import Counters, Durations, Statistics
 from zmesh.version import __version__
@@ -50,7 +53,21 @@ GAUGES: Final[Mapping[str, str]] = {
     "is_in_minority": "1 while strong keys and locks cannot be used, because most of their holders are missing.",
     "durable_outbox_bytes": "Durable messages that are kept here until their receivers have stored or handled them.",
     "durable_inbox_bytes": "Durable messages that wait here for handlers.",
+    "audit_unsigned_s": "Age of the node's oldest entry in the audit log that no other node has countersigned.",
 }
+REFUSALS: Final[Mapping[str, str]] = {  # fields of ``Statistics``, and their causes in ``zmesh_refusals_total``
+    "refused_by_policy": "policy",
+    "refused_if_enforced": "observed_policy",
+    "refused_connections": "connection",
+}
+AUDIT_FAULTS: Final[Mapping[str, str]] = {
+    IncidentKind.AUDIT_CHANGED: "damaged",
+    IncidentKind.AUDIT_FAILED: "not_written",
+    IncidentKind.AUDIT_REWOUND: "damaged_elsewhere",
+}
+ENDING_MS: Final = 60 * 86_400_000  # only machines whose certificates end so soon have a series,
+MAX_ENDING: Final = 20  # and only so many
+MACHINES_MS: Final = 60_000  # between two readings of the inventory, which checks a signature for each machine
 HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
     "request_times": ("zmesh_request_duration_seconds", "From a request of this node to its answer."),
     "loop_delays": ("zmesh_event_loop_delay_seconds", "How late the event loop runs what is due."),
@@ -112,12 +129,12 @@ class MeshCollector(Collector):
         return [
             *_about(self._network, node),
             *_counters(statistics, node),
-            *(
-                _gauge(f"zmesh_{name.removeprefix('is_')}", text, getattr(statistics, name), node)
-                for name, text in GAUGES.items()
-            ),
+            *(_gauge(_gauge_name(name), text, getattr(statistics, name), node) for name, text in GAUGES.items()),
             *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
             *_problems(self._network, node),
+            *_refusals(self._network, statistics, node),
+            *_audit(self._network, node),
+            *_certificates(self._network, node),
             *_members(self._network, node),
             *_strong_store(statistics, node),
             *_disk(self._network, node),
@@ -157,6 +174,58 @@ def _problems(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric
     for kind, count in Counter(problem.kind for problem in network.problems()).items():
         family.add_metric([*node.values(), kind], count)
     yield family
+
+
+def _gauge_name(field: str) -> str:
+    return "zmesh_" + re.sub(r"_s$", "_seconds", field.removeprefix("is_"))
+
+
+def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
+    """Every cause has a series from the start, or Prometheus would not see its first refusal as an increase."""
+    family = CounterMetricFamily("zmesh_refusals", "What this node has refused, by cause.", labels=[*node, "cause"])
+    for name, cause in REFUSALS.items():
+        family.add_metric([*node.values(), cause], getattr(statistics, name))
+    text = "Callers with tokens, and commands, that were refused."
+    doors = CounterMetricFamily("zmesh_door_refusals", text, labels=[*node, "door", "cause"])
+    counts = network.refusals_by_door()
+    for (door, cause), count in counts.items():
+        doors.add_metric([*node.values(), door, cause], count)
+    for name, cause in (("token", "token"), ("token_limits", "limits")):
+        family.add_metric([*node.values(), name], sum(count for key, count in counts.items() if key[1] == cause))
+    yield from (family, doors)
+
+
+def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+    family = GaugeMetricFamily("zmesh_audit_faults", "Faults of audit logs that last now.", labels=[*node, "fault"])
+    counts = Counter(problem.kind for problem in network.problems())
+    for kind, fault in AUDIT_FAULTS.items():
+        family.add_metric([*node.values(), fault], counts[kind])
+    yield family
+
+
+def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
+    info, now = network.info(), now_ms()
+    text = "Time until the certificate of this node ends."
+    yield _gauge("zmesh_certificate_left_seconds", text, (info.certificate_end_ms - now) / 1000, node)
+    text = "Time until the certificate of a machine ends, if that is soon. Only from holders of the authority."
+    family = GaugeMetricFamily("zmesh_machine_certificate_left_seconds", text, labels=[*node, "machine"])
+    for machine, end_ms in _ending(network.config.home, info.mesh, now - now % MACHINES_MS).items():
+        family.add_metric([*node.values(), machine], (end_ms - now) / 1000)
+    yield family
+
+
+@lru_cache(maxsize=8)
+def _ending(home: Path, mesh: str, now: int) -> dict[str, int]:
+    """The machines whose certificates end soon, or have ended. A name counts with its latest certificate."""
+    keystore = Keystore(home, mesh)
+    try:
+        machines = keystore.machines(now) if keystore.authority_part() else []
+    except KeystoreError:  # a simulated node has no disk; other faults are reported where the files are used
+        return {}
+    members = (each for each in machines if each.expires_ms and not (each.is_revoked or each.home))
+    ends = {each.name: each.expires_ms for each in sorted(members, key=lambda each: each.expires_ms)}
+    soon = sorted((abs(end - now), name) for name, end in ends.items() if end < now + ENDING_MS)
+    return {name: ends[name] for _, name in soon[:MAX_ENDING]}
 
 
 def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:

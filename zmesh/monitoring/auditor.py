@@ -11,35 +11,40 @@ import asyncio
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from msgspec.structs import replace
 
 from zmesh.core.membership.messages import MemberEventKind, NodeRecord
 from zmesh.core.rulings import Ruling, Standing
-from zmesh.errors import KeystoreError
+from zmesh.errors import KeystoreError, Refused, UsageError
 from zmesh.incidents import Incident, IncidentKind
 from zmesh.interfaces import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
+from zmesh.model import NodeStatus
 from zmesh.monitoring.doors import DoorRefusals
-from zmesh.monitoring.witness import Witness
+from zmesh.monitoring.witness import EARLIER, Witness
 from zmesh.planes import NodeCredentials
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
-from zmesh.security.access import REFUSES
+from zmesh.security.access import REFUSES, machine_of
 from zmesh.security.administration import key_label
 from zmesh.security.amendments import AmendmentKind, amendment_in, is_amendment
-from zmesh.security.audit import AuditEntry, AuditEvent, AuditLog, LogEnd
-from zmesh.security.audit_check import AuditVerdict, check_log
+from zmesh.security.audit import AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
+from zmesh.security.audit_beginning import SignedBeginning, beginning_of, check_reason, logs_so_far, sign_beginning
+from zmesh.security.audit_check import AuditVerdict, Checkpoint, NewAuditLog, check_log, end_log
 from zmesh.security.policy.observed import texts_of
+from zmesh.security.policy.rules import Act
 
 logger = logging.getLogger("zmesh.audit")
 
 REVIEW_S: Final = 5.0  # between two reviews of the counters and of the authority's rulings
 FIRST_CHECKPOINT_S: Final = 60.0  # from the first new entry to its checkpoint
 CHECKPOINT_S: Final = 600.0  # between two checkpoints; entries since the last one could be cut off unnoticed
+CHECK_S: Final = 3600.0  # between two checks of the whole log, which take seconds if it is full
 
 # Incidents that are refused connections, besides those whose kind begins with "refused_".
 _REFUSED_CONNECTIONS: Final = {
@@ -108,7 +113,11 @@ class Auditor:
         self._review_at = 0.0
         self._checkpoint_at: float | None = None  # None if nothing was written since the last one
         self._checkpointed_at = -CHECKPOINT_S
-        self.witness = Witness(plane, registry, credentials, files, link_to, self.note)
+        self.witness = Witness(plane, registry, credentials, files, link_to, self.note, self._begin_anew)
+        self._noted_at = 0.0
+        self._check_at = 0.0  # when the log is checked again, before a checkpoint
+        self._damaged_log: str | None = None  # the log's id, while an alarm about it stands
+        self._unsigned_since: float | None = None  # the time of the first entry that no other node has signed
 
     def start(self) -> None:
         """Start to write the log."""
@@ -133,6 +142,9 @@ class Auditor:
             return
         if self._checkpoint_at is None and not event.startswith("log."):
             self._checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, self._checkpointed_at + CHECKPOINT_S)
+        if not event.startswith("log."):
+            self._noted_at = self._runtime.clock()
+            self._unsigned_since = self._noted_at if self._unsigned_since is None else self._unsigned_since
         more.setdefault("key", self._registry._fingerprint_of(who))
         now_ms = self._runtime.wall_ms()
         self._log.note(
@@ -218,9 +230,16 @@ class Auditor:
         if not self._is_looking:  # on a busy machine, reading them can take longer than the interval
             self._is_looking = True
             self._runtime.tasks.spawn(self._look_at_rulings())
+            if self._has_alarm:
+                self._runtime.tasks.spawn(self._review_alarm())
         if self._checkpoint_at is not None and now >= self._checkpoint_at:
             self._checkpoint_at, self._checkpointed_at = None, now
             self._runtime.tasks.spawn(self._have_countersigned())
+
+    def refused_connections(self) -> int:
+        """See ``Statistics``."""
+        counts = (*self._counted().items(), *self._runtime.incidents.counts().items())
+        return sum(count for kind, count in counts if _is_refused_connection(kind))
 
     def summarize(self) -> None:
         """Write one entry for all refusals of the same kind since the last call."""
@@ -318,21 +337,103 @@ class Auditor:
 
     # -- countersignatures ---------------------------------------------------------------------------------------------
 
-    async def check(self) -> AuditVerdict:
-        """See ``AgentNetwork.check_audit_log``."""
-        files, identity = self._credentials.audit, self._credentials.identity
+    @property
+    def unsigned_s(self) -> int:
+        """See ``Statistics.audit_unsigned_s``."""
+        return 0 if self._unsigned_since is None else int(self._runtime.clock() - self._unsigned_since)
+
+    @property
+    def _files(self) -> AuditFiles:
+        files = self._credentials.audit
         if files is None:
             raise KeystoreError("this node has no key directory, and so no audit log")
-        names = {identity.node_id.partition("/")[0], *(node.node_id for node in self._credentials.neighbours())}
-        found = [await self.witness.remembered(name) for name in sorted(names)]
-        remembered = [checkpoint for checkpoints, _ in found for checkpoint in checkpoints]
+        return files
+
+    async def _remembered(self, among: Sequence[str] | None = None) -> tuple[list[Checkpoint], list[str]]:
+        names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._credentials.neighbours())}
+        found = [await self.witness.remembered(name, among) for name in sorted(names)]
         asked = sorted({name for _, answered in found for name in answered})
+        return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], asked
+
+    async def check(self, among: Sequence[str] | None = None) -> AuditVerdict:
+        """See ``AgentNetwork.check_audit_log``. ``among`` has the nodes to ask, if not all."""
+        files, identity = self._files, self._credentials.identity
+        log = await in_thread(files.log_id)
+        remembered, asked = await self._remembered(among)
         verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
+        if verdict.problem is not None and self._log is not None:
+            reason = f"the audit log is damaged: {verdict.problem.text}. Find out why, then run 'zmesh audit accept'"
+            self._damaged_log = log
+            self._runtime.incidents.begin(
+                IncidentKind.AUDIT_CHANGED, source=machine_of(identity.node_id), reason=reason
+            )
         return replace(verdict, asked=tuple(asked))
 
     async def _have_countersigned(self) -> None:
+        if self._runtime.clock() >= self._check_at:
+            self._check_at = self._runtime.clock() + CHECK_S
+            with suppress(KeystoreError):  # writing fails too, and is reported
+                await self.check(self.witness.choose())
         if not await self.checkpoint():  # no other node was there
             self._checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+
+    # -- a new beginning -----------------------------------------------------------------------------------------------
+
+    @property
+    def _has_alarm(self) -> bool:
+        return any(each.kind == IncidentKind.AUDIT_CHANGED for each in self._runtime.incidents.problems())
+
+    async def _review_alarm(self) -> None:
+        """End the alarm if the log has begun anew. Any process of the machine may have done that."""
+        identity = self._credentials.identity
+        with suppress(KeystoreError):
+            signed = await in_thread(beginning_of, self._files, identity.mesh_id, identity.authority_public)
+            if signed is not None and self._damaged_log not in (None, signed.beginning.log):
+                self._end_alarm()
+
+    def _end_alarm(self) -> None:
+        self._damaged_log = None
+        self._runtime.incidents.end(IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id))
+        self._check_at = self._checkpoint_at = self._runtime.clock()
+
+    async def _begin_anew(self, signed: SignedBeginning) -> None:
+        problem = (await self.check()).problem
+        await in_thread(end_log, self._files, signed, problem, self._runtime.wall_ms())
+        self._end_alarm()
+
+    async def accept(self, reason: str, machine: str | None, timeout_s: float) -> NewAuditLog:
+        """See ``AgentNetwork.accept_audit_log``."""
+        identity, reason, others = self._credentials.identity, check_reason(reason), self.witness.others()
+        machine = machine_of(identity.node_id if machine is None else machine)
+        self._runtime.access.check(Act.ADMINISTER)
+        if machine == machine_of(identity.node_id):
+            ended = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
+            ended += await self.witness.own_logs_of(machine)
+            ended += [each.log for each in (await self._remembered())[0]]
+            signed = sign_beginning(identity, machine, ended, reason, self._runtime.wall_ms())
+            await self._begin_anew(signed)
+        else:
+            signed = await self._order_beginning(machine, reason, timeout_s)
+        await self.witness.accept(signed)
+        refusals = await asyncio.gather(*(self.witness.tell(name, signed) for name in others))
+        answers = dict(zip(others, refusals, strict=True))
+        away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
+        answers |= {each.node_id: "it is away, and is told when it is next asked to sign" for each in away}
+        told = tuple(name for name, refusal in answers.items() if not refusal)
+        return NewAuditLog(machine, told, tuple(each for each in answers.items() if each[1]))
+
+    async def _order_beginning(self, machine: str, reason: str, timeout_s: float) -> SignedBeginning:
+        nodes = [name for name in self.witness.others() if machine_of(name) == machine]
+        if not nodes:
+            raise UsageError(f"no node of a machine {machine!r:.80} is up: start one ('zmesh members' lists them)")
+        ended = await self.witness.own_logs_of(machine)
+        for name in dict.fromkeys((machine, *nodes)):
+            ended += [each.log for each in (await self.witness.remembered(name))[0]]
+        signed = sign_beginning(self._credentials.identity, machine, ended, reason, self._runtime.wall_ms())
+        if refusal := await self.witness.tell(nodes[0], signed, timeout_s):
+            why = "it runs an earlier version: update it" if refusal == EARLIER else refusal
+            raise Refused(f"{nodes[0]} has not confirmed a new audit log: {why}")
+        return signed
 
     async def checkpoint(self) -> int:
         """Have other nodes countersign the end of the log. Returns how many have done so."""
@@ -348,7 +449,13 @@ class Auditor:
             self._runtime.loop.call_soon_threadsafe(take, end)
 
         self._log.call_with_end(hand_over)
-        return await self.witness.have_countersigned(await ended)
+        end, asked_at = await ended, self._runtime.clock()
+        count = await self.witness.have_countersigned(end)
+        if count:
+            self._unsigned_since = asked_at if self._noted_at > asked_at else None
+        if self._damaged_log is None and self._has_alarm:
+            self._damaged_log = end.log
+        return count
 
 
 def _digest_of(text: bytes) -> str:

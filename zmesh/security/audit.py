@@ -2,6 +2,8 @@
 
     HOME/MESH/audit/000000000001.jsonl   entries from number 1 on, one JSON object a line
     HOME/MESH/audit/lock                 locked while a process writes
+    HOME/MESH/audit/beginning            who has accepted that this log begins, if one before it was damaged
+    HOME/MESH/ended-audit/N/             the files of such earlier logs, as they were found
 
 All nodes and commands of a home directory write to one log. The hash of each entry covers the entry before it, so a
 changed or missing entry breaks the chain. Other nodes countersign the end of the log now and then
@@ -21,7 +23,7 @@ import re
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Final
@@ -34,13 +36,16 @@ from nacl.secret import SecretBox
 
 from zmesh.errors import JournalError, KeystoreError
 from zmesh.model import now_ms
-from zmesh.security.keys import FileLock, explained, make_directory, sync_directory, write_private
+from zmesh.security.keys import FileLock, explained, make_directory, read_private, sync_directory, write_private
 from zmesh.storage.encryption import StorageKey, find_key
 from zmesh.storage.reserve import with_shared_reserve
 
 logger = logging.getLogger("zmesh.audit")
 
 DIRECTORY: Final = "audit"  # in the directory of the mesh
+ENDED: Final = "ended-audit"  # beside it
+BEGINNING: Final = "beginning"
+MAX_ENDED_LOGS: Final = 16  # they are evidence, so only a person removes one
 SEGMENT_BYTES: Final = 4 * 1024 * 1024  # the size of one file
 # the size of all files, some 200,000 entries; beyond it, the oldest file is deleted
 LIMIT_BYTES: Final = 64 * 1024 * 1024
@@ -90,6 +95,7 @@ class AuditEvent(enum.StrEnum):
     TRIMMED = "log.trimmed"  # ``target`` is the last entry that was removed, because the log had reached its limit
     REPAIRED = "log.repaired"  # a process had died while it was writing
     LOST = "log.lost"  # ``count`` entries could not be written
+    ACCEPTED = "log.accepted"  # an administrator has ended a damaged log, of this machine or of another
 
     @property
     def is_signature(self) -> bool:
@@ -166,6 +172,7 @@ class _Tail(Struct):
     path: Path
     size: int
     end: LogEnd
+    inode: int = 0  # a log that has begun anew has a file of the same name
 
 
 class AuditFiles:
@@ -247,8 +254,9 @@ class AuditFiles:
         repairs: list[AuditEntry] = []
         while segments := self.segments():
             path = segments[-1]
-            if self._tail is not None and (self._tail.path, self._tail.size) == (path, path.stat().st_size):
-                return self._tail, repairs
+            tail, status = self._tail, path.stat()
+            if tail is not None and (tail.path, tail.size, tail.inode) == (path, status.st_size, status.st_ino):
+                return tail, repairs
             data = path.read_bytes()
             whole = data[: data.rfind(b"\n") + 1]
             if len(whole) < len(data):
@@ -276,6 +284,7 @@ class AuditFiles:
             while left:
                 left = left[os.write(descriptor, left) :]
             os.fsync(descriptor)
+            tail.inode = os.fstat(descriptor).st_ino
         except OSError:
             os.ftruncate(descriptor, tail.size)  # a full disk may have taken a part of the data
             raise
@@ -283,7 +292,66 @@ class AuditFiles:
             os.close(descriptor)
         tail.size += len(data)
 
+    def begin_anew(self, log: str, entry: AuditEntry) -> Path:
+        """Move the files away as they are, and begin the log ``log``. Returns their place. Raises ``KeystoreError``.
+
+        ``entry`` becomes the first entry, with the place and a digest of the old files. Its proof is kept for as long
+        as the log lasts.
+        """
+        box, before = self.box(), self.ended()
+        if len(before) >= MAX_ENDED_LOGS:
+            raise KeystoreError(f"{before[0].parent} has {len(before)} earlier logs: move some away, and try again")
+        place = self.directory.with_name(ENDED) / str(max((int(each.name) for each in before), default=0) + 1)
+        make_directory(self.directory)
+        with self.locked(), explained("begin a new audit log in", self.directory):
+            old, digest = self.segments(), hashlib.sha256()
+            for path in old:
+                digest.update(path.read_bytes())
+            detail = f"{entry.detail}; its files are in {ENDED}/{place.name}, SHA-256 {digest.hexdigest()}"
+            data = encode_json(replace(_shortened(replace(entry, detail=detail)), number=1))
+            header = AuditHeader(FORMAT, log, 1, first_hash(log))
+            lines = [encode_json(header), encode_json(AuditLine(chain_hash(header.previous, data), Raw(data)))]
+            new = self.directory / ".first", self.directory / f".{BEGINNING}"  # first, since the disk may be full
+            write_private(new[0], b"".join(line + b"\n" for line in box.seal(lines)))
+            write_private(new[1], box.seal([encode_json({"proof": entry.proof})])[0] + b"\n")
+            make_directory(place)
+            for path in (*old, *self.directory.glob(BEGINNING)):
+                path.rename(place / path.name)
+            sync_directory(place)
+            new[1].rename(self.directory / BEGINNING)
+            new[0].rename(self.directory / f"{1:012}.jsonl")
+            sync_directory(self.directory)
+        return place
+
+    def ended(self) -> list[Path]:
+        """The directories of the logs before this one, the oldest first."""
+        found = self.directory.with_name(ENDED).glob("*")
+        return sorted((each for each in found if re.fullmatch(r"[0-9]+", each.name)), key=lambda each: int(each.name))
+
     # -- reading -------------------------------------------------------------------------------------------------------
+
+    def beginning(self) -> bytes:
+        """The proof that ``begin_anew`` has kept, or b"". Raises ``KeystoreError``."""
+        data = read_private(self.directory / BEGINNING)
+        with suppress(msgspec.MsgspecError, KeyError, UnicodeDecodeError):
+            if data:
+                return msgspec.json.decode(self.box().open([data.strip()])[0], type=dict[str, bytes])["proof"]
+        return b""
+
+    def log_id(self) -> str:
+        """As in ``AuditHeader``; "" if no file says it. Raises ``KeystoreError``."""
+        for path in reversed(self.segments()):
+            with suppress(OSError, msgspec.MsgspecError, UnicodeDecodeError), path.open("rb") as file:
+                log = decode_header(self.box().open([file.readline(MAX_TEXT).strip()])[0]).log
+                if re.fullmatch(r"[0-9a-f]{32}", log):
+                    return log
+        return ""
+
+    def earlier_entries(self) -> Iterator[AuditEntry]:
+        """The entries of the logs before this one, which were damaged. Raises ``KeystoreError``."""
+        for place in self.ended():
+            for path in sorted(place.glob("*.jsonl")):
+                yield from (_read_entry(line, 0, path) for line in self._lines(path))
 
     def entries(self, after: int = 0) -> Iterator[AuditEntry]:
         """All entries above this number, oldest first. Does not check them. Raises ``KeystoreError``.
@@ -318,7 +386,10 @@ class AuditFiles:
         number, offset = 0, 0
         if path is not None:
             number, offset = int(path.stem) + len(self._lines(path)), path.stat().st_size
+        log = self.log_id()
         while True:
+            if (present := self.log_id()) not in ("", log):
+                log, path, offset = present, None, 0
             begun = [segment for segment in self.segments() if path is None or segment > path]
             data = b"" if path is None else _read_from(path, offset)
             whole = data[: data.rfind(b"\n") + 1]
@@ -351,9 +422,11 @@ class AuditFiles:
     def encrypt(self) -> None:
         """Encrypt the existing entries. Raises ``KeystoreError``."""
         box = self.box()
-        for path in self.segments():
+        earlier = [path for place in self.ended() for path in sorted(place.iterdir())]
+        for path in (*self.segments(), *self.directory.glob(BEGINNING), *earlier):
             with self.locked(), explained("encrypt", path):
-                lines = box.open(path.read_bytes().splitlines())
+                found = path.read_bytes().splitlines()
+                lines = [opened or line for opened, line in zip(box.open(found), found, strict=True)]  # keep damage
                 write_private(path, b"".join(line + b"\n" for line in box.seal(lines)))
 
 
@@ -413,8 +486,8 @@ def _read_end(path: Path, found: Sequence[bytes]) -> LogEnd:
         header = decode_header(first)
     except msgspec.MsgspecError:
         raise KeystoreError(
-            f"the audit log {path} is damaged in its first line: keep a copy for the investigation, and move the "
-            "directory away: then a new log is started"
+            f"the audit log {path} is damaged in its first line: find out why, and then begin a new log with "
+            "'zmesh audit accept'"
         ) from None
     number = header.first + len(lines) - 1
     for line in reversed(lines):
@@ -481,7 +554,7 @@ class AuditLog:
         receivers: list[Callable[[LogEnd], None]] = []
         while not is_ending:
             is_ending = self._collect(receivers)
-            self._write()
+            self._write(is_end_wanted=bool(receivers))
             while receivers and not self._pending and self._end is not None:
                 receivers.pop(0)(self._end)
         if self._pending or self._lost:
@@ -504,14 +577,14 @@ class AuditLog:
         except Empty:
             return False
 
-    def _write(self) -> None:
+    def _write(self, *, is_end_wanted: bool) -> None:
         entries = list(self._pending)
         if self._lost:
             detail = f"{self._lost} entries were lost, as the log could not be written: {self._trouble}"
             lost = AuditEntry(at_ms=now_ms(), event=AuditEvent.LOST, count=self._lost, detail=detail)
             entries.append(lost)
         try:
-            if entries or self._end is None:
+            if entries or is_end_wanted or self._end is None:  # another process may have moved the end
                 self._end = self.files.append(entries)
         except KeystoreError as error:
             self._tell(str(error))

@@ -17,7 +17,7 @@ from msgspec import Struct
 from nacl.signing import SigningKey
 
 from zmesh.core.trust import CLOCK_GRACE_MS, CertificateRefused
-from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.security.audit import (
     FORMAT,
     AuditEntry,
@@ -32,7 +32,9 @@ from zmesh.security.audit import (
     decode_line,
     first_hash,
 )
+from zmesh.security.audit_beginning import SignedBeginning, beginning_of
 from zmesh.security.certificates import Identity, is_genuine, prove
+from zmesh.security.keys import explained
 
 # part of what is signed, so that a signature for another purpose is not valid
 CONTEXT: Final = b"zmesh audit checkpoint 1\0"
@@ -102,6 +104,14 @@ class AuditProblem(Struct, frozen=True):
     text: str  # what is wrong
 
 
+class NewAuditLog(Struct, frozen=True):
+    """The result of ``AgentNetwork.accept_audit_log``."""
+
+    machine: str  # whose log has begun anew
+    told: tuple[str, ...] = ()  # the nodes that have accepted it
+    not_told: tuple[tuple[str, str], ...] = ()  # each other node of the mesh, with the reason
+
+
 class AuditVerdict(Struct, frozen=True):
     """The result of a check. All entries before the problem are sound."""
 
@@ -112,6 +122,7 @@ class AuditVerdict(Struct, frozen=True):
     problem: AuditProblem | None = None  # None if all is sound
     # nodes that have sent the signatures that they remember; without any, a cut-off end is not noticed
     asked: tuple[str, ...] = ()
+    beginning: str = ""  # if a damaged log came before this one: who has accepted that, when and why
 
 
 def check_log(
@@ -125,15 +136,23 @@ def check_log(
     remembered = sorted(remembered, key=lambda checkpoint: checkpoint.number)
     try:
         if files.segments():
-            with files.locked():  # otherwise an entry may be half written
-                for path in files.segments():
-                    check.read(path, files.box())
+            with files.locked(), explained("read", files.directory):  # otherwise an entry may be half written
+                found = {path: path.read_bytes() for path in files.segments()}
+            for path, data in found.items():
+                check.read(path, data, files.box())
         check.compare(remembered)
     except _ProblemFound as found:
         check.problem = found.problem
-    return AuditVerdict(
-        check.first, check.end.number if check.end else 0, check.signed, tuple(check.signers), check.problem
-    )
+    last, signed = check.end.number if check.end else 0, beginning_of(files, mesh_id, authority_public)
+    beginning = str(signed.beginning) if signed is not None else ""
+    return AuditVerdict(check.first, last, check.signed, tuple(check.signers), check.problem, beginning=beginning)
+
+
+def end_log(files: AuditFiles, signed: SignedBeginning, problem: AuditProblem | None, now_ms: int) -> None:
+    """Begin the log anew, because of that problem. Blocks. Raises ``UsageError`` without one, ``KeystoreError``."""
+    if problem is None:
+        raise UsageError(f"the audit log of {signed.beginning.machine} is sound: only a damaged one can be ended")
+    files.begin_anew(signed.beginning.log, signed.entry(now_ms, f"in the log before, {problem.text}"))
 
 
 class _ProblemFound(Exception):
@@ -158,11 +177,7 @@ class _Check:
         self.signers: dict[str, None] = {}
         self.problem: AuditProblem | None = None
 
-    def read(self, path: Path, box: LineBox) -> None:
-        try:
-            data = path.read_bytes()
-        except OSError as error:
-            raise KeystoreError(f"cannot read {path}: {error.strerror}") from None
+    def read(self, path: Path, data: bytes, box: LineBox) -> None:
         lines = data.split(b"\n")
         torn = lines.pop()
         if not lines:

@@ -828,6 +828,9 @@ class OpenSimulatedPlanes:
     def problems(self) -> list[Incident]:
         return self.process.incidents.problems()
 
+    def incident_counts(self) -> dict[str, int]:
+        return self.process.incidents.counts()
+
     def policy(self) -> PolicyOrder | None:
         return self.process.rulings.policy()
 

@@ -195,7 +195,8 @@ def _close_ledger(directory: Path, now: int) -> int:
     """End the open invitations, which may have been used or withdrawn since. Returns their number."""
     with AuthorityStore(directory).transaction(now) as records:
         records.next_serial = max(records.next_serial, now)  # above all serials that were used after the backup
-        found = [each for each in records.invitations.values() if each.expires_ms > now]
+        found = [each for each in records.invitations.values() if each.expires_ms >= now]
         count = sum(not each.used_by or each.further > 0 for each in found)
-        records.invitations.clear()  # an end could be undone by a wrong clock
+        for each in found:
+            each.expires_ms, each.secret = now - 1, os.urandom(len(each.secret))  # a clock that is set back opens none
     return count

@@ -482,6 +482,8 @@ class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 
     ticket: _Number
     node_id: _NodeName
+    # A signed beginning of a log, taken first (``zmesh/security/audit_beginning.py``). Earlier versions ignore it.
+    beginning: Annotated[bytes, Meta(max_length=8192)] = b""
 
 
 class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
@@ -489,6 +491,7 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
 
     ticket: _Number
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
+    refusal: _Detail | None = None  # why the beginning was not accepted, or ""; None if the sender has seen none
 
 
 MAX_REPORTED: Final = 100  # peers, and agents, in one report, which is one record

@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "Messages between {{ $labels.node_id }} and a node that lives do not get through: see 'zmesh doctor'"
       - alert: ZmeshProblem
-        expr: zmesh_problems{kind!~"agent_failing|link_stalled|groups_stalled|blocked"} > 0
+        expr: zmesh_problems{kind!~"agent_failing|link_stalled|groups_stalled|blocked|audit_changed|audit_failed|audit_rewound"} > 0
         for: 1m
         annotations:
           summary: "{{ $labels.node_id }} has the problem {{ $labels.kind }}: 'zmesh doctor' says what to do"
@@ -47,3 +47,36 @@ groups:
         expr: zmesh_disk_free_bytes < 1e9
         annotations:
           summary: "{{ $labels.node_id }} has less than 1 GB of free disk space"
+      - alert: ZmeshPolicyRefuses
+        expr: increase(zmesh_refusals_total{cause=~"policy|token_limits"}[10m]) > 0
+        annotations:
+          summary: "{{ $labels.node_id }} has refused something ({{ $labels.cause }}): see 'zmesh audit search --refused'"
+      - alert: ZmeshObservedPolicyWouldRefuse
+        expr: increase(zmesh_refusals_total{cause="observed_policy"}[10m]) > 0
+        annotations:
+          summary: "The observed policy would refuse what {{ $labels.node_id }} allows: see 'zmesh policy observe'"
+      # A single wrong token or port scan is ordinary.
+      - alert: ZmeshStrangersRefused
+        expr: increase(zmesh_refusals_total{cause=~"token|connection"}[10m]) > 10
+        annotations:
+          summary: "{{ $labels.node_id }} keeps refusing callers ({{ $labels.cause }}): see 'zmesh audit search --refused'"
+      - alert: ZmeshAuditLogDamaged
+        expr: zmesh_audit_faults{fault=~"damaged.*"} > 0
+        annotations:
+          summary: "{{ $labels.node_id }} has found an audit log that was changed or cut off: 'zmesh doctor' says whose"
+      - alert: ZmeshAuditLogNotWritten
+        expr: zmesh_audit_faults{fault="not_written"} > 0
+        for: 1m
+        annotations:
+          summary: "{{ $labels.node_id }} cannot write its audit log: 'zmesh doctor' says why"
+      # Entries are signed within ten minutes. A node that is alone has nobody to ask.
+      - alert: ZmeshAuditLogNotWitnessed
+        expr: zmesh_audit_unsigned_seconds > 1800 and on (job, instance, node_id) (zmesh_nodes{status="active"} > 1 or zmesh_nodes_missing > 0)
+        for: 5m
+        annotations:
+          summary: "No node has countersigned the audit log of {{ $labels.node_id }} for half an hour: see 'zmesh doctor'"
+      - alert: ZmeshCertificateEnds
+        expr: zmesh_certificate_left_seconds < 30 * 86400 or zmesh_machine_certificate_left_seconds < 30 * 86400
+        for: 5m
+        annotations:
+          summary: "The certificate of {{ or $labels.machine $labels.node_id }} has less than 30 days left: let it meet a machine with the authority, or revoke it"
