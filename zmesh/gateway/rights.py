@@ -16,7 +16,7 @@ import shlex
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import lru_cache, partial
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 from weakref import WeakSet
@@ -28,7 +28,7 @@ from zmesh.model import now_ms
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
     from zmesh.process.tasks import Tasks
-    from zmesh.security import Policy, Token, Tokens
+    from zmesh.security import Token, Tokens
 
 LOOK_S: Final = 1.0  # between two looks at the tokens of callers that are only waiting
 MAX_REVOKED: Final = 1000  # tokens whose names are remembered, for the audit log
@@ -93,7 +93,7 @@ class Rights:
     def check(self, act: str, target: str | int) -> None:
         """``decide`` now, and again at each change for as long as the running request lasts."""
         self.decide(act, target)
-        if (permit := _permit.get()) is not None and permit.rights is self:
+        if (permit := _permit.get()) is not None and permit.rights is self and permit.is_open:
             permit.needs[act, target] = None
 
     def is_valid(self) -> bool:
@@ -117,10 +117,13 @@ class Rights:
 
     def listen(self, listener: Listener) -> Listener:
         """Call ``listener`` whenever these rights may have changed. Returns a function that ends this."""
+        self._add(listener)
+        return partial(self._forget, listener)
+
+    def _add(self, listener: Listener) -> None:
         if self._stop_following is None:
             self._stop_following = self._follow()
         self._listeners[listener] = None
-        return partial(self._forget, listener)
 
     def _follow(self) -> Listener:
         return self.network.on_policy_change(self._changed)
@@ -146,7 +149,7 @@ class Caller(Rights):
         self._tokens = tokens
         self._token = token
         self._is_valid = True  # at the last look
-        self._limits = _limits_of(token)
+        self._limits = token.limits()
 
     @property
     def name(self) -> str:
@@ -174,7 +177,7 @@ class Caller(Rights):
             return
         self._is_valid = token is not None
         if token is not None:
-            self._token, self._limits = token, _limits_of(token)
+            self._token, self._limits = token, token.limits()
         self._changed()
 
     def may(self, act: str, target: str | int) -> bool:
@@ -186,7 +189,7 @@ class Caller(Rights):
         )
 
     def decide(self, act: str, target: str | int) -> None:
-        if not self._is_within_limits(act, target):
+        if self._limits is not None and not self._is_within_limits(act, target):
             what = f"{act} agent {target}" if isinstance(target, int) else f"{act} {target}"
             text = f"the token {self.name!r} does not allow to {what}: make one with {_missing_right(act, target)}"
             raise self._refused(Refused(text), "limits", what, "the limits of the token")
@@ -214,7 +217,9 @@ class Caller(Rights):
             known = self._tokens.known()
         except KeystoreError:
             known = {}
-        self.compare(known, now_ms())
+        token, at_ms = self._token, now_ms()
+        if not (self._is_valid and known.get(token.digest) is token and at_ms < token.expires_ms):
+            self.compare(known, at_ms)
         return self._is_valid
 
     def compare(self, known: Mapping[bytes, Token], at_ms: int) -> None:
@@ -241,11 +246,6 @@ class Caller(Rights):
         return stop_both
 
 
-@lru_cache(maxsize=1000)
-def _limits_of(token: Token) -> Policy | None:
-    return token.limits()
-
-
 def _missing_right(act: str, target: str | int) -> str:
     """The option of ``zmesh token`` that would allow it."""
     if isinstance(target, int):
@@ -264,17 +264,7 @@ class Permit:
     and the block raises ``Refused``.
     """
 
-    __slots__ = (
-        "_context",
-        "_is_cancelling",
-        "_may_cancel",
-        "_needs_token",
-        "_stop",
-        "_task",
-        "loss",
-        "needs",
-        "rights",
-    )
+    __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "is_open", "loss", "needs", "rights")
 
     def __init__(self, rights: Rights, *, needs_token: bool = True) -> None:
         """Without ``needs_token`` the request goes on with an invalid token, while its door holds back the results."""
@@ -284,20 +274,19 @@ class Permit:
         self._needs_token = needs_token
         self._may_cancel = True
         self._is_cancelling = False
+        self.is_open = True
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()
-        self._context = _permit.set(self)
-        self._stop = self.rights.listen(self._review)
+        _permit.set(self)
+        self.rights._add(self._review)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._stop()
-        with suppress(ValueError):  # the coroutine is closed from outside of its task
-            _permit.reset(self._context)
-        task, self._task = self._task, None
+        self.rights._forget(self._review)
+        task, self._task, self.is_open = self._task, None, False
         if self._is_cancelling and task is not None and not task.uncancel() and self.loss is not None:
             raise self.loss from None
         if error is not None:

@@ -86,7 +86,7 @@ class Session:
         self.received = 0  # the number of the client's ops
         self._acknowledged = 0  # of those, the acknowledged ones
         self._speaker = speaker
-        self._speaks_as = caller.copy()  # whose agent that is
+        self._is_speaker_outdated = False  # it has the name of an earlier token
         self._agent: Agent | None = None  # the client's own agent, if it has one
         self._tasks: dict[int, asyncio.Task[None]] = {}  # by the client's id
         self._watches: set[int] = set()  # those of them that only report changes
@@ -119,18 +119,17 @@ class Session:
 
     async def _sender(self) -> Agent:
         """The agent that sends for the client. It always has the name of the client's present token."""
-        if self._agent is None and not self._speaks_as.has_same_token(self.caller):
+        while self._is_speaker_outdated:
             caller = self.caller.copy()
             speaker = await self._gateway.agent_of(caller)
-            if not self._memberships:
+            if self._is_speaker_outdated and caller.has_same_token(self.caller):
                 self._gateway.held[speaker.agent_id] += 1
                 self._change_speaker(speaker)
-                self._speaks_as = caller
         return self._speaker
 
     def _change_speaker(self, speaker: Agent) -> None:
         """The earlier one stays for the ops that it has begun."""
-        earlier, self._speaker = self._speaker, speaker
+        earlier, self._speaker, self._is_speaker_outdated = self._speaker, speaker, False
         begun = asyncio.gather(
             *(task for number, task in self._tasks.items() if number not in self._watches), return_exceptions=True
         )
@@ -151,6 +150,7 @@ class Session:
             self._memberships.check_for(caller)
         if self._agent is not None and caller.name != self.caller.name:
             self._agent.metadata = {**self._agent.metadata, "token": caller.name}
+        self._is_speaker_outdated |= self._agent is None and not caller.has_same_token(self.caller)
         self._address = address
         self.caller.renew(caller)
 

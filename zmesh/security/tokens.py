@@ -7,11 +7,12 @@ of the machine check the file at each use, so new and revoked tokens take effect
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import secrets
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +29,7 @@ SECRET_BYTES: Final = 24
 MAX_TOKENS: Final = 10_000
 MAX_VALID_S: Final = 10 * 366 * 86_400.0
 LOCK_TIMEOUT_S: Final = 10.0
+FRESH_S: Final = 0.002  # a look at the file holds for so long, and so a change waits for so long before it returns
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
 
@@ -44,7 +46,7 @@ class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
 
     def limits(self) -> Policy | None:
         """The policy in ``may``; None if there are no further limits."""
-        return limits_of(self.may) if self.may else None
+        return _remembered_limits(self.may) if self.may else None
 
 
 class TokenFile(StoredRecord):
@@ -66,19 +68,22 @@ def limits_of(may: Sequence[str]) -> Policy:
     return Policy((), [Grant(EVERYONE, sentence.act, sentence.target) for sentence in sentences])
 
 
+_remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)  # each request of a token needs them
+
+
 class Tokens:
     """The tokens of one mesh on this machine. Every method raises ``KeystoreError`` if the file cannot be used."""
 
     def __init__(self, directory: Path) -> None:
         """``directory`` is the mesh's directory."""
         self._path = directory / "tokens.msgpack"
-        self._name = str(self._path)
         self._lock = FileLock(directory / "tokens.lock")
         self._seen: tuple[int, int, int] | None = None  # the state of the file that ``_known`` was read from
         self._known: dict[bytes, Token] = {}
+        self._fresh_until = 0.0
 
     def find(self, text: str, now_ms: int) -> Token | None:
-        """The valid token with this text, or None. Costs one ``stat`` of the file."""
+        """The valid token with this text, or None. Costs one ``stat`` of the file at most."""
         return self.with_digest(hashlib.sha256(text.encode(errors="surrogateescape")).digest(), now_ms)
 
     def with_digest(self, digest: bytes, now_ms: int) -> Token | None:
@@ -88,8 +93,10 @@ class Tokens:
 
     def known(self) -> Mapping[bytes, Token]:
         """The tokens by their digests, also expired ones. It is the same object until the file changes."""
+        if (now := time.monotonic()) < self._fresh_until:
+            return self._known
         try:
-            status = os.stat(self._name)  # twice as fast, and called for each message
+            status = self._path.stat()
             state = status.st_ino, status.st_mtime_ns, status.st_size
         except FileNotFoundError:
             state = None
@@ -99,6 +106,7 @@ class Tokens:
         if state != self._seen:
             self._known = {token.digest: token for token in self._load()}
             self._seen = state
+        self._fresh_until = now + FRESH_S
         return self._known
 
     def all(self, now_ms: int) -> list[Token]:
@@ -157,3 +165,4 @@ class Tokens:
             save(self._path, TokenFile(tuple(tokens)))
         finally:
             self._lock.release()
+        time.sleep(FRESH_S)
