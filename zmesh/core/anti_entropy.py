@@ -630,6 +630,12 @@ class AntiEntropy:
         self._receivers[type(message)](now, sender, message)
         return self._take_effects()
 
+    def describe(self, node: str, digest: Digest) -> list[Effect]:
+        """Answer a digest without taking anything from it, so that its sender knows which of its data is here."""
+        copies = [self.copies[told.shard] for told in digest.shards if told.shard in self.copies]
+        self._send_digest(node, copies, is_answer=True)
+        return self._take_effects()
+
     def handle_timeout(self, now: float) -> list[Effect]:
         """Compare each copy with its next peer, and continue downloads."""
         if now >= self._compare_at:

@@ -420,6 +420,11 @@ class Shard:
         rows = [self._row(key, *cell) for key, changes in self._committing.keys.items() for cell in changes.cells]
         return Commit(tuple(rows), self._committing_context, self.last_counter)
 
+    def store_again(self, key: str) -> None:
+        """Have the next commit write the rows of a key, although they have not changed."""
+        for item in self.items(key).values():
+            self._changes.of(key).cells[item.kind, item.name] = None
+
     def _own_delta(self, log: ChangeLog) -> Delta:
         """This replica's own writes, with the present state of their items."""
         delta = []
@@ -737,6 +742,24 @@ class Context:
     def copy(self) -> Context:
         copied = Context(self.vector)
         copied.cloud = {replica: list(spans) for replica, spans in self.cloud.items()}
+        return copied
+
+    def without(self, dots: Iterable[Dot]) -> Context:
+        """A copy that lacks these dots."""
+        holes: dict[str, list[int]] = {}
+        for dot in dots:
+            holes.setdefault(dot.replica, []).append(dot.counter)
+        copied = self.copy()
+        for replica, counters in holes.items():
+            counters.sort(reverse=True)
+            left: list[Span] = []
+            for begin, last in ((1, copied.vector.pop(replica, 0)), *copied.cloud.pop(replica, ())):
+                first = begin
+                while counters and counters[-1] <= last:
+                    left.append((first, (hole := counters.pop()) - 1))
+                    first = max(first, hole + 1)
+                left.append((first, last))
+            copied._set_cloud(replica, [span for span in left if span[0] <= span[1]])
         return copied
 
     def shortened(self, spans: int) -> Context:

@@ -110,6 +110,7 @@ class AccessControl:
         self.observed: Policy | None = None
         self.policy: Policy | None = None  # the first of these two: while it is None, nothing needs to be checked
         self.on_policy: list[Callable[[], None]] = []  # called when a policy or a role has changed
+        self.before_policy: list[Callable[[], None]] = []  # called while the previous policy still decides
         self.on_suspension: list[Callable[[], None]] = []  # called when ``is_suspended`` has changed
         self.refused_total = self.observed_total = 0  # since the start: what was refused, and what only would have been
         # called with a node and its agent when they are allowed to send
@@ -131,6 +132,8 @@ class AccessControl:
 
         With ``is_observing``, ``policy`` itself is only observed.
         """
+        for call in self.before_policy:
+            call()
         self.enforced, self.observed = (None, policy) if is_observing else (policy, beside)
         self.policy, self._while_reading = self.enforced or self.observed, None
         self._refusals.clear()

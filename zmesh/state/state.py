@@ -320,7 +320,7 @@ class State:
         """
         store, prefix = self._store, _checked_prefix(prefix)
         await asyncio.gather(*map(store.readable, store.uses))
-        return [key for key in store.keys(prefix) if self._kinds(key) and store.guard.may_read(key)]
+        return [key for key in store.keys(prefix) if self._kinds(key) and store.guard.shows(key)]
 
     async def contents(self, key: str) -> dict[str, Any]:
         """The value of a key by its kind: ``{"counter": 3}``, ``{"versioned": b"..."}``; empty if the key has no value.
@@ -351,21 +351,37 @@ class State:
         """Yield the present keys with a prefix, and then each key that changes. Several quick changes yield it once.
 
         This node fetches a copy of all shared state, and keeps it while the watch runs. Raises ``Refused`` if the
-        mesh's policy lets this node read none of these keys.
+        mesh's policy lets this node read none of these keys. Keys that it may not read are yielded once it may.
         """
         self._store.guard.check_prefix(_checked_prefix(prefix))
         event, changed = self._store.watchers.add_prefix(_checked_prefix(prefix))
         for use in self._store.uses:
             use.watchers += 1
         try:
-            for key in await self.keys(prefix):
+            store, guard = self._store, self._store.guard
+            present = await self.keys(prefix)
+            hidden = dict.fromkeys(key for key in store.keys(prefix) if not guard.may_read(key))
+            rights = store.rights_changes
+            for key in present:
                 changed.pop(key, None)
-                yield key
-            while await self._store.changed(event):
-                keys = list(changed)
-                changed.clear()
-                for key in filter(self._store.guard.may_read, keys):
+                if guard.may_read(key):  # its reader may have taken long
                     yield key
+                else:
+                    hidden[key] = None
+            while await store.changed(event):
+                keys = dict(changed)
+                changed.clear()
+                if rights != store.rights_changes:
+                    rights, keys, hidden = store.rights_changes, hidden | keys, {}
+                    with suppress(Refused):
+                        guard.check_prefix(prefix)  # so that it is counted
+                for key in keys:
+                    if guard.shows(key):
+                        yield key
+                    elif self._kinds(key):
+                        hidden[key] = None
+                    else:
+                        hidden.pop(key, None)
         finally:
             for use in self._store.uses:
                 use.watchers -= 1

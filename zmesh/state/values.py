@@ -73,7 +73,7 @@ class Shared(Generic[V]):
             with self._reading() as read:
                 last = read(await self._store.readable(self._use, self.key))
                 yield last
-                while await self._store.changed(event):
+                while await self._store.changed_and_readable(event, self.key):
                     value = read(await self._store.readable(self._use, self.key))
                     if value != last:
                         last = value
@@ -577,7 +577,7 @@ class Document:
             while True:
                 with suppress(MinorityPartition):  # a client that no node answers; it has waited for one
                     self._apply(await self._store.readable(self._use, self.key), doc)
-                    if not await self._store.changed(event):
+                    if not await self._store.changed_and_readable(event, self.key):
                         return
         except NetworkError as error:
             logger.warning("the document %r gets no more changes: %s", self.key, error)

@@ -5,32 +5,38 @@ writes of others. From any other node, only its own writes to keys that it may w
 may read or write at least one key.
 
 Such a node's contexts are reduced to its own writes: otherwise it could claim to have seen and removed values that it
-may not touch. Anti-entropy removes a refused write from the copy that it came from.
+may not touch. Anti-entropy removes a refused write from the copy that it came from. So a node does not claim
+the writes that it made before it lost the right: they wait on its disk for a policy that allows them again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from math import inf
 from typing import Final
 
 from msgspec.structs import replace
 
 from zmesh.core.anti_entropy import (
+    Copy,
     Digest,
     KeyListing,
     Message,
     Observe,
+    PageRequest,
     Push,
     ReadAnswer,
     ReplicaTransfer,
     ShardPage,
+    Unobserve,
 )
 from zmesh.core.crdt import Context, Delta, Dot, Item, KeyDelta
 from zmesh.security.access import AccessControl, machine_of
-from zmesh.security.policy.rules import Act
+from zmesh.security.policy.rules import ANYTHING, Act
 
 # how long nodes that held copies before a policy may hand them over to those that may hold them now
 HAND_OVER_S: Final = 30.0
+LATE_S: Final = 10.0  # by which the same policy may come into force later here than on another node
 
 
 class WeakGuard:
@@ -41,8 +47,8 @@ class WeakGuard:
     ) -> None:
         """``dots_of(shard, key)`` returns the dots of this node's items for a key."""
         self._access, self._clock, self._dots_of = access, clock, dots_of
-        self._former: frozenset[str] = frozenset()  # nodes that held copies before this policy
-        self._former_until = 0.0
+        self._former: dict[str, float] = {}  # nodes that held copies before a policy, and until when they may hand over
+        self._unwritable: dict[int, list[Dot]] = {}  # by shard: this machine's writes to keys that it may not write now
 
     @property
     def is_open(self) -> bool:
@@ -51,7 +57,33 @@ class WeakGuard:
 
     def policy_changed(self, keepers: Iterable[str]) -> None:
         """Let the nodes that held copies until now hand them over for ``HAND_OVER_S``."""
-        self._former, self._former_until = frozenset(keepers), self._clock() + HAND_OVER_S
+        now = self._clock()
+        self._former = {node: until for node, until in self._former.items() if now < until}
+        self._former |= dict.fromkeys(keepers, now + HAND_OVER_S)
+
+    def note_own_writes(self, machine: str, copies: Mapping[int, Copy]) -> None:
+        """Find this machine's writes that other nodes would refuse now."""
+        self._unwritable = {}
+        for number, copy in copies.items() if not self.may_write(ANYTHING) else ():
+            keys = (key for key in copy.shard.all_keys() if not self.may_write(key))
+            if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica)]:
+                self._unwritable[number] = dots
+
+    def as_sent(self, node_id: str, message: Message) -> Message:
+        """A message without the claim to those writes. Digests keep it while the receiver still takes them over."""
+        if not self._unwritable:
+            return message
+        if isinstance(message, ShardPage):
+            return replace(message, context=message.context.without(self._unwritable.get(message.shard, ())))
+        if isinstance(message, Digest) and self._clock() >= self._former.get(node_id, -inf) - LATE_S:
+            dots_of = self._unwritable.get
+            shards = (replace(told, context=told.context.without(dots_of(told.shard, ()))) for told in message.shards)
+            return replace(message, shards=tuple(shards))
+        return message
+
+    def may_write(self, key: str) -> bool:
+        """Whether this node may write a key."""
+        return self._access.allows(Act.WRITE, key)
 
     def check(self, act: Act, key: str) -> None:
         """See ``AccessControl.check``."""
@@ -69,6 +101,15 @@ class WeakGuard:
         """Whether this node may read a key."""
         return self._access.allows(Act.READ, key)
 
+    def shows(self, key: str) -> bool:
+        """See ``AccessControl.shows``."""
+        return self._access.shows(key)
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether there are keys that this node may not read."""
+        return not self._access.allows(Act.READ, ANYTHING)
+
     def may_keep(self, node_id: str) -> bool:
         """Whether a node may hold shards."""
         return self._access.may_keep_state(node_id)
@@ -77,11 +118,17 @@ class WeakGuard:
         """Whether a node may have copies of shards at all."""
         return self._access.may_some(node_id, Act.READ) or self._access.may_some(node_id, Act.WRITE)
 
+    def may_get(self, node_id: str, message: Message) -> bool:
+        """Whether a node may get a message. Those without keys and values let any node hand over its copies."""
+        return isinstance(message, Digest | PageRequest | Unobserve) or self.may_have(node_id)
+
     def admit(self, node_id: str, message: Message) -> Message | None:
         """The part of a message that the policy allows, or None if it allows nothing."""
+        if self._access.must_wait(node_id):
+            return None
         if self.is_open or self.may_keep(node_id):
             return message
-        if node_id in self._former and self._clock() < self._former_until:
+        if self._clock() < self._former.get(node_id, 0.0):
             return message
         if not self.may_have(node_id) or isinstance(message, ReplicaTransfer):
             return None

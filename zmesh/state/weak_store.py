@@ -51,12 +51,14 @@ from zmesh.process.loop import LoopThread, outcome
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
-from zmesh.security.access import AccessControl
-from zmesh.security.policy.rules import Act
+from zmesh.security.access import AccessControl, machine_of
+from zmesh.security.policy.rules import Act, Actor
 from zmesh.state.channel import Channel, Service
 from zmesh.state.epochs import EpochFollower
 from zmesh.state.set_back import DiskHistory, IncompleteShards, NoteDisk, Told
 from zmesh.state.strong.store import StrongStore
+from zmesh.state.unreadable import UnreadableValues
+from zmesh.state.weak_guard import HAND_OVER_S as FORMER_S
 from zmesh.state.weak_guard import WeakGuard
 from zmesh.storage.files import JournalLoss
 from zmesh.storage.journal import Journal
@@ -88,6 +90,8 @@ CLIENT_S: Final = 10.0  # the same on a client, which has no copy of its own
 ASK_S: Final = 0.03  # between two checks whether other nodes have everything
 HAND_OVER_S: Final = 10.0  # how long a leaving node waits until those that are up have its writes; its file keeps them
 QUORUMS: Final = "quorums"  # the source of the incident while copies catch up
+SCRUB_S: Final = 2.0  # between two removals of the remains of values that this node may not read
+WEAK_STORE: Final = "shards"  # the source of the incident while such values stay on the disk
 MAX_TTL_S: Final = 100 * 365 * 86_400.0
 
 
@@ -171,6 +175,11 @@ class WeakStore:
         self._waiting_for_commit: list[asyncio.Future[None]] = []
         self._dropped: dict[int, int] = {}
         self.disk_error: Exception | None = None  # of the last commit, if it failed
+        # Against values on the disk that this node may not read:
+        self._unreadable = UnreadableValues(self.guard.may_read)
+        self._reader: Actor | None = None  # this node, when its rights were last applied to the disk
+        self._scrub_at = self._rights_since = 0.0
+        self.rights_changes = 0  # counts them, for watches
         # Other fields:
         self.quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}
         self._news = asyncio.Event()
@@ -179,6 +188,7 @@ class WeakStore:
         self._closed: NetworkError | None = None
         channel.listen(Service.SHARDS, self._receive)
         channel.on_lost.append(self._connection_lost)
+        access.before_policy.append(lambda: self.guard.policy_changed(place.node for place in self.places()))
         access.on_policy.append(self._policy_changed)
 
     # -- opening -------------------------------------------------------------------------------------------------------
@@ -215,6 +225,7 @@ class WeakStore:
         if self._disk.shards or self._disk.last_counters:
             self._trusted_at = self._clock() + FIRST_S
         self._machine = machine
+        self._review_disk()
         self._place(is_new=True)
         self.epochs.start()
         early, self._early = self._early, []
@@ -362,6 +373,17 @@ class WeakStore:
         event.clear()
         return self._closed is None
 
+    async def changed_and_readable(self, event: asyncio.Event, key: str) -> bool:
+        """Like ``changed``, for one key. While the policy does not let this node read it, the watch pauses."""
+        is_paused = False
+        while await self.changed(event):
+            if self.guard.may_read(key):
+                return True
+            if not is_paused:
+                is_paused = True
+                logger.warning("a watch pauses: %s", self._access.explain(self._own, Act.READ, key))
+        return False
+
     async def flushed(self) -> None:
         """Wait until all writes of this node outlive its process. Raises ``JournalError``, ``MinorityPartition``."""
         await self.open()
@@ -392,8 +414,52 @@ class WeakStore:
         for use in self.uses:
             use.writable = None
         if self._machine is not None:
-            self.guard.policy_changed(place.node for place in self._places)
+            self.guard.policy_changed(place.node for place in self._places)  # for a change of roles
             self._place()
+            self._review_disk()
+
+    def _review_disk(self) -> None:
+        """Apply this node's present rights to its disk."""
+        self._reader, self._rights_since = self._access.actor_of(self._own), self._clock()
+        self.rights_changes += 1
+        self.watchers.wake_all()
+        self.guard.note_own_writes(machine_of(self._own), self.copies)
+        if not self._disk.is_ephemeral:
+            if any(copy.is_holder for copy in self.copies.values()):
+                self._access.note_keeper()
+            self._unreadable.rights_changed(self.copies, is_restricted=self.guard.is_restricted)
+            if not self._is_clean:
+                self.commit_soon()
+
+    def _scrub(self, now: float) -> None:
+        """Remove the remains of values that this node may not read, and report those that must stay."""
+        if self._access.enforced is not None and self._reader != self._access.actor_of(self._own):
+            self._review_disk()  # its agents can do other things now
+        self._scrub_soon()
+        is_late = now >= self._rights_since + FORMER_S
+        if is_late and (keys := sum(not self.guard.may_write(key) for key in self._unreadable.staying())):
+            reason = (
+                f"this node may not read {keys} shared keys, and still stores them, since no node that may store "
+                "everything has them: start one. If one runs, apply a policy that lets this node read and write "
+                "everything, and then the present one again"
+            )
+            self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=WEAK_STORE, reason=reason)
+        else:
+            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=WEAK_STORE)
+
+    def _scrub_soon(self) -> None:
+        unreadable = self._unreadable
+        if unreadable.has_deleted and self.disk_error is None:
+            rewrites, unreadable.has_deleted, unreadable.must_rewrite = unreadable.must_rewrite, False, False
+            self._disk.scrub(self._scrubbed, rewrites=rewrites)
+
+    def _scrubbed(self, error: Exception | None) -> None:
+        if error is None:
+            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=str(self._storage))
+            return
+        self._unreadable.failed()
+        reason = f"the file still has remains of shared values that this node may not read: {error}"
+        self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=str(self._storage), reason=reason)
 
     def _dots_of(self, number: int, key: str) -> Iterable[Dot]:
         copy = self.copies.get(number)
@@ -496,7 +562,10 @@ class WeakStore:
                 self._open_soon()
             return
         self._connect(node_id)
-        message = self.guard.admit(node_id, decode_anti_entropy(payload))
+        received = decode_anti_entropy(payload)
+        message = self.guard.admit(node_id, received)
+        if isinstance(received, Digest):
+            self._note_digest(self._machine, node_id, received, is_admitted=message is not None)
         if message is None:
             return
         if self._incomplete.has(message):
@@ -512,6 +581,16 @@ class WeakStore:
         news, self._news = self._news, asyncio.Event()
         news.set()
 
+    def _note_digest(self, machine: AntiEntropy, node_id: str, digest: Digest, *, is_admitted: bool) -> None:
+        """Tell a node that may have no copies what it can delete, and learn what this one can."""
+        if not is_admitted:
+            if not digest.is_answer and self.guard.may_keep(self._own):
+                self._do(machine.describe(node_id, digest))
+        elif self._unreadable.is_restricted and any(place.node == node_id for place in self._places):
+            self._unreadable.stored_elsewhere(digest, self.copies)
+            if not self._is_clean:
+                self.commit_soon()
+
     async def news(self) -> None:
         """Wait for the next message of any node."""
         await self._news.wait()
@@ -526,9 +605,9 @@ class WeakStore:
         """Carry out the machine's effects, in order."""
         for effect in effects:
             if isinstance(effect, Send):
-                if not self.guard.may_have(effect.node):
+                if not self.guard.may_get(effect.node, effect.message):
                     continue
-                message = effect.message
+                message = self.guard.as_sent(effect.node, effect.message)
                 for part in self._incomplete.disclaimed(message) if isinstance(message, Digest) else (message,):
                     self._channel.send(
                         effect.node, Service.SHARDS, encode_anti_entropy(part), is_urgent=effect.is_urgent
@@ -674,6 +753,9 @@ class WeakStore:
         self._dropped, self._is_committing, began = {}, True, self._loop.time()
         waiting, self._waiting_for_commit = self._waiting_for_commit, []
         commits = {number: self._to_store(number, commit) for number, commit in commits.items()}
+        self._unreadable.dropped(dropped)
+        copies, to_store = self.copies, self._unreadable.to_store
+        commits = {number: to_store(number, copies[number].shard, commit) for number, commit in commits.items()}
         self._disk.store(commits, dropped, lambda error: self._stored(commits, dropped, waiting, began, error))
 
     def _stored(
@@ -691,6 +773,7 @@ class WeakStore:
             reason = f"shared state cannot be stored, and is not sent to other nodes: {error}"
             self._incidents.begin(IncidentKind.STATE_NOT_STORED, source="", reason=reason)
             self._dropped = dropped | self._dropped
+            self._unreadable.failed()
             self._waiting_for_commit += waiting
             for number in commits:
                 self._machine.failed(number)
@@ -733,6 +816,9 @@ class WeakStore:
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_S
             self._expire(self._machine, now)
+        if now >= self._scrub_at:
+            self._scrub_at = now + SCRUB_S
+            self._scrub(now)
 
     def _expire(self, machine: AntiEntropy, now: float) -> None:
         """Remove expired values, and release unused shards."""
@@ -791,6 +877,7 @@ class WeakStore:
         if self._machine is not None:
             with suppress(NetworkError):  # of the disk, which has been reported already
                 await self.committed()
+            self._scrub_soon()
             self._machine = None
             await in_thread(self._disk.close)
 
@@ -861,7 +948,7 @@ class KeyWatchers:
                     event.set()
 
     def wake_all(self) -> None:
-        """Set all events, because the node leaves."""
+        """Set all events, because the node leaves, or its rights have changed."""
         for event in (*chain(*self._keys.values()), *self._prefixes):
             event.set()
 
@@ -890,6 +977,9 @@ class ShardsDisk(NoteDisk, Protocol):
 
     def mend(self, shard: int) -> None:
         """Mark a shard as complete: it has all writes again that this node ever acknowledged."""
+
+    def scrub(self, told: Told, *, rewrites: bool) -> None:
+        """See ``Journal.scrub``."""
 
     def close(self) -> None:
         """Wait until everything is written, and close. Blocks."""
@@ -926,6 +1016,9 @@ class MemoryDisk:
 
     def mend(self, shard: int) -> None:
         """See ``ShardsDisk``. No shard is ever incomplete."""
+
+    def scrub(self, told: Told, *, rewrites: bool) -> None:
+        told(None)
 
     def close(self) -> None:
         """See ``ShardsDisk``."""
@@ -972,6 +1065,9 @@ class FileDisk:
     def mend(self, shard: int) -> None:
         if shard in self.incomplete:
             self._file.mend([shard])
+
+    def scrub(self, told: Told, *, rewrites: bool) -> None:
+        self._journal.scrub(lambda _, error: told(error), rewrites=rewrites)
 
     def close(self) -> None:
         self._journal.close()

@@ -404,6 +404,12 @@ def _checksum(part: int, reason: bytes) -> int:
 _SUFFIXES: Final = ("", "-wal", "-shm")  # the file first: if only its log is left, the next start sets that aside too
 
 
+def delete_file(path: Path) -> None:
+    """Delete a closed file with its log, its reserve, and the copies that were set aside. Raises ``OSError``."""
+    for found in (*path.parent.glob(f"{path.name}[-.]*"), path):
+        found.unlink(missing_ok=True)
+
+
 def with_suffix_added(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
 

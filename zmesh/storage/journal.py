@@ -97,6 +97,7 @@ class Journal:
         # how long to wait for a task before ``_give_back``; None: there is nothing to return
         self._rest_s: float | None = REST_S
         self._copies: deque[JournalCopy] = deque()
+        self._scrubs: deque[tuple[bool, Done[None]]] = deque()
         self._new_losses: list[JournalLoss] = []  # of the tasks in the present transaction
         self._report_opening(opened.losses)
         self._thread = threading.Thread(target=self._run, name="zmesh-journal", daemon=True)
@@ -187,6 +188,24 @@ class Journal:
             copy.end(error)
         return copy
 
+    def scrub(self, done: Done[None], *, rewrites: bool) -> None:
+        """Remove the remains of deleted rows from the file and its log, after all earlier tasks.
+
+        From the first call on, deleting overwrites. What was deleted before only goes if this ``rewrites`` the file.
+        """
+        self.submit(_nothing, settled=lambda _error: self._scrubs.append((rewrites, done)))
+
+    def _scrub(self, *, rewrites: bool) -> Exception | None:
+        try:
+            self.connection.execute("PRAGMA secure_delete = ON")
+            if rewrites:
+                with self._reserve.lent():
+                    self.connection.execute("VACUUM")
+            self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        except sqlite3.Error as error:
+            return explain(error, self.path)
+        return None
+
     def report_loss(self, loss: JournalLoss) -> None:
         """Report damage found by a task. Call it in the task; the loss is reported and counted after the commit."""
         self._new_losses.append(loss)
@@ -212,6 +231,9 @@ class Journal:
                 copy = self._copies.popleft()
                 copy.end(self.copy(copy))
                 copy.hold()
+            while self._scrubs:
+                rewrites, done = self._scrubs.popleft()
+                self._call(done, None, self._scrub(rewrites=rewrites))
         try:
             self.connection.close()
         except sqlite3.Error:

@@ -373,6 +373,15 @@ class SimulatedMember:
     ) -> SimulatedMemberDisk:
         return SimulatedMemberDisk(self._host, node_id, call, told)
 
+    def erase(self) -> None:
+        disk = self._host.disk
+        try:
+            for name in [name for name in (HISTORIES_NAME, NAME) if name in disk.names()]:
+                disk.remove(name)
+            disk.sync_directory()
+        except OSError as error:
+            raise KeystoreError(f"{error.strerror}: {NAME} on {self._host.name}") from error
+
     def read_histories(self) -> bytes | None:
         disk = self._host.disk
         try:
@@ -466,6 +475,9 @@ class SimulatedShardsDisk:
 
     def mend(self, shard: int) -> None:
         """Do nothing: a simulated file is never incomplete."""
+
+    def scrub(self, told: ShardsTold, *, rewrites: bool) -> None:
+        """Do nothing: nobody reads the remains in a simulated file."""
 
     def close(self) -> None:
         self._log.flush()

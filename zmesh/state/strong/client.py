@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from itertools import count
 from typing import Final
@@ -62,6 +63,8 @@ from zmesh.wire.strong import (
     decode_result,
     encode_command,
 )
+
+logger = logging.getLogger("zmesh.strong")
 
 SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it
 SESSION_RETRY_S: Final = 0.01
@@ -363,6 +366,9 @@ class StrongClient(StrongStore):
 
     def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         return self._watches.watch(watched, since)
+
+    def watch_patiently(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        return self._watches.watch(watched, since, may_pause=True)
 
     async def close(self, error: NetworkError) -> None:
         self._requests.close(error)
@@ -897,7 +903,9 @@ class WatchClient:
         self._turn = 0
         self._closed: NetworkError | None = None
 
-    async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    async def watch(
+        self, watched: Read, since: int, *, may_pause: bool = False
+    ) -> AsyncGenerator[list[KeyValue], None]:
         """Yield all changes from a revision on. Raises ``NetworkError`` if some are gone, or the reader is too slow."""
         self._thread.check()
         if self._closed is not None:
@@ -905,6 +913,7 @@ class WatchClient:
         number, watch = next(self._numbers), _Watch(watched, since)
         self._watches[number] = watch
         self._begin(number)
+        watch.may_pause = may_pause
         try:
             while True:
                 changes = await watch.changes.get()
@@ -926,8 +935,13 @@ class WatchClient:
             self._check(Txn((), (watch.watched,)))
         except Refused as error:
             watch.node_id = ""
-            self._fail(number, error)
+            if not watch.may_pause:
+                self._fail(number, error)
+            elif not watch.is_paused:
+                watch.is_paused = True
+                logger.warning("a watch pauses: %s", error)
             return
+        watch.is_paused = False
         members = [name for name in self._members() if name != lost]
         if not members:
             watch.node_id = ""
@@ -976,6 +990,11 @@ class WatchClient:
             self._send(watch.node_id, CancelWatch(number))
         watch.changes.put_nowait(error)
 
+    def rights_changed(self) -> None:
+        """Continue the watches that have paused, if they are allowed again."""
+        for number in [number for number, watch in self._watches.items() if watch.is_paused]:
+            self._begin(number)
+
     def node_lost(self, node_id: str) -> None:
         """Continue the watches of a lost member at another one."""
         for number, watch in list(self._watches.items()):
@@ -1007,4 +1026,5 @@ class _Watch:
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.waiting = 0
+        self.may_pause = self.is_paused = False  # while the policy forbids it
         self.confirm_by, self.patience_s = NEVER, CONFIRMATION.first_s

@@ -25,8 +25,8 @@ from zmesh.core.strong import KeyValueStore, StoreSnapshot, load_snapshot
 from zmesh.errors import JournalError, check
 from zmesh.process.loop import called_back
 from zmesh.process.threads import in_thread
-from zmesh.security.keys import is_there, read_private, write_private
-from zmesh.storage.files import JournalLoss
+from zmesh.security.keys import explained, is_there, read_private, sync_directory, write_private
+from zmesh.storage.files import JournalLoss, delete_file
 from zmesh.storage.journal import Journal
 from zmesh.storage.raft_log import RAFT_FILE, RaftLog, StoredEntries, StoredHardState, StoredSnapshot
 from zmesh.wire.strong import decode_piece, encode_piece
@@ -95,6 +95,9 @@ class MemberStorage(Protocol):
 
         Blocks. Raises ``JournalError``.
         """
+
+    def erase(self) -> None:
+        """Delete the closed disk and the histories, as if this node had never been a member. Raises as those do."""
 
     def read_histories(self) -> bytes | None:
         """What ``write_histories`` has stored. This and the following methods block, and raise ``KeystoreError``."""
@@ -282,6 +285,12 @@ class MemberFileStorage:
         self, node_id: str, call: Callable[..., object], told: Told, on_loss: Callable[[JournalLoss], None]
     ) -> MemberFile:
         return MemberFile(self._path, node_id, call, told, on_loss)
+
+    def erase(self) -> None:
+        with explained("delete", self._path):
+            self._histories.unlink(missing_ok=True)
+            delete_file(self._path)
+        sync_directory(self._path.parent)
 
     def read_histories(self) -> bytes | None:
         return read_private(self._histories)

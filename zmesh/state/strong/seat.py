@@ -284,6 +284,34 @@ class Seat:
         await _ended(before, self._saving)
         await (await self._open()).condemn(self._damage)
 
+    @property
+    def has_file(self) -> bool:
+        """Whether this node's file is open, as it is from the start if there is one."""
+        return self._file is not None
+
+    async def erase(self) -> None:
+        """Stop being a member, and delete the file. Call this only when the group has committed this node's removal."""
+        await _ended(self._opening)
+        if self._is_leaving or (self._opening is not None and not self._opening.done()):
+            return
+        member, self.member, self._check = self.member, None, None
+        if member is not None:
+            member.stop()
+            self._server.stop()
+            self._changed()
+        self._opening = self._tasks.spawn(self._attempt(self._delete(member)), "deleting the strong store")
+        await _ended(self._opening)
+
+    async def _delete(self, member: Member | None) -> None:
+        if member is not None:
+            await member.close()
+        await _ended(self._saving)
+        self._histories, self._floor = Histories(self._own, {}, 0, 0), NO_FLOOR
+        if self._file is not None:
+            await in_thread(self._file.close)
+        await in_thread(self._storage.erase)
+        self._file, self._damage, self._is_readmitted, self._wanted_until = None, "", False, 0.0
+
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def receive(self, node_id: str, data: bytes) -> bool:

@@ -62,6 +62,9 @@ SEEK_S: Final = 0.5  # between two requests to create the store
 HAND_OVER_S: Final = 0.5  # how long a leaving leader waits for another member to take over
 GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
 GIVE_UP_STEP_S: Final = 0.02
+ERASE_S: Final = 1.0  # between two questions whether the group still needs a node that may not hold the store
+ERASE_LATE_S: Final = 30.0  # then it is reported
+STRONG_STORE: Final = "strong store"  # the source of that incident
 LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves
 LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
@@ -124,6 +127,8 @@ class StrongService:
         self._damaged: dict[str, None] = {}  # members with damaged files, to be removed from the group
         self._access, self._guard = access, StrongGuard(self._own, access, self._keys_of)
         self._server = StrongServer(clock)
+        self._tasks = Tasks(incidents)
+        self._erasing: asyncio.Task[None] | None = None
         self._attendance = attendance = Attendance(
             self._own,
             registry,
@@ -290,6 +295,38 @@ class StrongService:
         """End all watches, because some nodes may no longer read the keys. They ask again, and are refused."""
         for node_id in self._server.watchers:
             self._server.node_lost(node_id, partial(self._send, node_id))
+        self._watches.rights_changed()
+        if self.member is not None:
+            self._access.note_keeper()
+
+    def _review_own_copy(self) -> None:
+        if self._seat.has_file and not self._is_leaving and not self._access.may_keep_state(self._own):
+            if self._erasing is None or self._erasing.done():
+                self._erasing = self._tasks.spawn(self._erase_when_removed(), "leaving the strong store")
+        else:
+            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE)
+
+    async def _erase_when_removed(self) -> None:
+        """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
+        late_at, removed_at = self._clock() + ERASE_LATE_S, None
+        while self._seat.has_file and not self._access.may_keep_state(self._own):
+            with suppress(NetworkError):
+                status = await self.client.status(max(TIMEOUT_S, self._least_wait_s))
+                members = [each.node_id for each in (*status.voters, *status.learners)]
+                if status.role != "leader" or self._own in (status.node_id, *members):
+                    removed_at = None
+                else:
+                    if removed_at is None or removed_at[0] != status.term:
+                        removed_at = status.term, status.last_index
+                    if status.commit_index >= removed_at[1] and not self._access.may_keep_state(self._own):
+                        await self._seat.erase()
+            if self._seat.has_file and self._clock() >= late_at:
+                reason = (
+                    "the policy does not let this node hold the strong store, and it keeps its copy until other nodes "
+                    "hold the store without it: start a node that may read and write everything"
+                )
+                self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE, reason=reason)
+            await asyncio.sleep(ERASE_S)
 
     def _receive_answer(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, NotLeader) and not message.leader:
@@ -300,12 +337,16 @@ class StrongService:
         self._watches.receive(node_id, message)
 
     def _receive_raft(self, node_id: str, payload: bytes) -> None:
-        member = self.member
-        may_speak = (
-            member is None or self._access.may_keep_state(node_id) or node_id in member.status().configuration.members
-        )
-        if may_speak and not self._seat.receive(node_id, payload):
+        may_listen = self._seat.has_file or self._access.may_keep_state(self._own)
+        if self._may_speak(node_id) and may_listen and not self._seat.receive(node_id, payload):
             self._report_other_store(node_id)
+
+    def _may_speak(self, node_id: str) -> bool:
+        """A member that may no longer hold the store still takes part, also to hand it to one that has no log yet."""
+        if self.member is None or self._access.may_keep_state(node_id):
+            return True
+        status = self.member.status()
+        return node_id in (status.leader, *status.configuration.members) or not status.configuration.members
 
     def _report_other_store(self, node_id: str) -> None:
         reason = (
@@ -386,6 +427,7 @@ class StrongService:
             return
         self._review_at = now + REVIEW_S
         self._seat.review(now)
+        self._review_own_copy()
         member = self.member
         status = member.status() if member is not None else None
         self._attendance.review(now, status)
@@ -508,6 +550,7 @@ class StrongService:
 
     async def close(self, error: NetworkError) -> None:
         """Leave the group, and close the file for the next start."""
+        await self._tasks.close()
         await self.client.close(error)
         await self._attendance.close()
         await self._leave_group()

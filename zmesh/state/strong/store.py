@@ -158,6 +158,10 @@ class StrongStore(ABC):
                 return found, revision
             after = page.items[-1].key
 
+    def watch_patiently(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        """Like ``watch``, for users: once it has begun, it pauses while the mesh's policy forbids it."""
+        return self.watch(watched, since)
+
     def watch_prefix(self, prefix: str, since: int) -> AsyncGenerator[list[KeyValue], None]:
         """See ``watch``: all keys with a prefix."""
         return self.watch(Range(prefix), since)
@@ -466,7 +470,7 @@ class StrongValue:
             found = done.answers[0]
             yield found.items[0].value if not isinstance(found, int) and found.items else None
             since = done.revision + 1
-        async for changes in self._client.watch(Get(self.key), since):
+        async for changes in self._client.watch_patiently(Get(self.key), since):
             for change in changes:
                 yield change.value if change.version else None
 
@@ -791,7 +795,7 @@ class Election:
         queue = {item.key: item for item in waiting}
         last = holder(queue.values())
         yield None if last is None else ElectedLeader(last.value, last.create_revision)
-        async for changes in self._client.watch_prefix(self._prefix, revision + 1):
+        async for changes in self._client.watch_patiently(Range(self._prefix), revision + 1):
             for change in changes:
                 if change.version:
                     queue[change.key] = change

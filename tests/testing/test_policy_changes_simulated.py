@@ -1,0 +1,263 @@
+"""Policies that change: one is observed beside another, one is undone, and what was refused meanwhile is replayed."""
+
+import asyncio
+
+import pytest
+
+from tests.testing.meshes import simulated
+from zmesh import Capability, MessageRefused, Refused
+from zmesh.security import Refusal
+
+HUB = b'[hubs]\nnodes = ["hub"]\nmay.do = "everything"\n'
+OPEN = HUB + b'[phones]\nnodes = ["phone"]\nmay.do = "everything"\n'
+
+
+def phone_may(*lines):
+    return HUB + "\n".join(('[phones]\nnodes = ["phone"]', *lines)).encode()
+
+
+async def pair(mesh, policy=OPEN):
+    hub, phone = await mesh.node("hub"), await mesh.node("phone")
+    await hub.registry.wait_for_nodes(2)
+    await hub.apply_policy(policy)
+    return hub, phone
+
+
+async def soon(condition, within_s=20.0):
+    async with asyncio.timeout(within_s):
+        while not condition():  # noqa: ASYNC110  # the clock is simulated
+            await asyncio.sleep(0.1)
+
+
+async def replay_all(node):
+    return await node.replay_dead_letters([letter.letter for letter in await node.dead_letters()])
+
+
+# -- observing ---------------------------------------------------------------------------------------------------------
+
+
+@simulated
+async def test_an_observed_policy_is_compared_with_the_one_in_force_and_changes_nothing(mesh):
+    in_force, tried = phone_may('may.write = ["a"]'), phone_may('may.write = ["b"]')
+    hub, phone = await pair(mesh, in_force)
+    await hub.apply_policy(tried, observe=True)
+    late = await mesh.node("late")
+    await phone.state.put("a", b"")
+    for node, key in ((phone, "b"), (phone, "c"), (late, "c")):
+        with pytest.raises(Refused):
+            await node.state.put(key, b"")
+    status = await hub.policy_status()
+    assert (status.text, status.observed_text, status.is_observed) == (in_force.decode(), tried.decode(), False)
+    assert {(each.node, each.what, each.observed) for each in status.refusals} == {
+        ("phone", "write a", "refuses"),
+        ("phone", "write b", "allows"),
+        ("phone", "write c", ""),
+        ("late", "write c", ""),
+    }
+    status = await hub.apply_policy(b"", observe=True)
+    assert (status.text, status.observed_text) == (in_force.decode(), "")
+
+
+@simulated
+async def test_observing_lists_what_is_open_and_would_end(mesh):
+    hub, phone = await pair(mesh)
+    await (await phone.register_agent(7, ["scan"], lambda message: None)).join_group("news")
+    await (await hub.register_agent(1)).publish("news", b"")
+    await phone.state.put("diary", b"")
+    watches = [phone.state.watch("diary"), phone.state.register("mood").watch(), phone.state.strong("key").watch()]
+    waiting = [asyncio.create_task(collect(watch, [])) for watch in watches]
+    async with phone.coordinator.lock("door", ttl_s=3.0):
+        await hub.apply_policy(HUB, observe=True)
+        await asyncio.sleep(3.0)
+    listed = {each.what for each in (await hub.policy_status()).refusals if each.observed == "refuses"}
+    acts = {"offer scan", "subscribe to news", "lock door", "read >", "read mood", "read key"}
+    assert listed >= {*acts, "store shared state for others"}
+    assert all(task.cancel() for task in waiting)
+
+
+@simulated
+async def test_a_large_policy_is_in_force_before_a_node_that_joins_lets_anything_in(mesh):
+    hub = await mesh.node("hub")
+    await hub.apply_policy(HUB + b"# a long comment\n" * 1000)
+    phone = await mesh.node("phone")
+    await phone.registry.wait_for_nodes(2)
+    await soon(lambda: phone.info().has_policy)
+    with pytest.raises(Refused):
+        await phone.state.put("a", b"")
+    assert Refusal("phone", "write a", 1) in (await hub.policy_status()).refusals
+
+
+@simulated
+async def test_an_administrator_that_joins_later_gets_the_history_and_others_do_not(mesh):
+    hub, texts = await mesh.node("hub"), [HUB + b'[everyone]\nmay.read = ["%d"]\n' % number for number in range(2)]
+    for text in texts:
+        await hub.apply_policy(text)
+        await hub.apply_policy(HUB, observe=True)
+    phone, other = await mesh.node("phone"), await mesh.node("other")
+    await hub.apply_policy(OPEN)
+    assert [order.text for order in await phone.policy_history()] == [OPEN, *reversed(texts)]
+    assert texts[0] not in [order.text for order in await other.policy_history()]
+
+
+# -- undoing -----------------------------------------------------------------------------------------------------------
+
+
+async def collect(watch, seen):
+    async for value in watch:
+        seen.append(value)
+
+
+class Echo:
+    def __init__(self, key, state):
+        pass
+
+    def handle(self, message):
+        return b"here"
+
+
+@pytest.mark.parametrize("slip", [HUB, pytest.param(phone_may('may.read = ["other"]'), marks=pytest.mark.slow)])
+@simulated
+async def test_undoing_a_policy_brings_back_all_that_it_ended(mesh, slip):
+    hub, phone = await pair(mesh)
+    heard, seen, running = [], [], []
+
+    async def work():
+        running.append(True)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            running.clear()
+
+    agent = await phone.register_agent(7, ["scan"], lambda message: heard.append(message.payload))
+    await agent.join_group("news.>", last_values=True)
+    await agent.join_group("jobs", queue="crew")
+    speaker = await hub.register_agent(1, ["light"], lambda message: heard.append(message.payload))
+    await speaker.join_group("calls")
+    await speaker.publish("news.today", b"before")
+    await hub.state.register("mood").set("before")
+    await phone.coordinator.singleton("sweep", work, ttl_s=3.0)
+    await phone.coordinator.keyed("echo", Echo, ttl_s=3.0)
+    echoes = await hub.coordinator.keyed("echo")
+    await echoes.request("a", b"")
+    watches = [phone.state.watch("rooms/"), phone.state.register("mood").watch(), phone.state.strong("key").watch()]
+    watches.append(phone.coordinator.leader("boss").watch())
+    waiting = [asyncio.create_task(collect(watch, seen)) for watch in watches]
+    await soon(lambda: running and "before" in seen)
+
+    await hub.apply_policy(slip)
+    hub.retain("news.>")
+    await speaker.publish("news.today", b"retained")
+    await speaker.publish("news.new", b"retained and new")
+    await hub.state.put("rooms/hall", b"")
+    await hub.state.register("mood").set("meanwhile")
+    await hub.state.strong("key").put(b"meanwhile")
+    seen.clear()
+    await asyncio.sleep(8.0)
+    assert (running, seen, heard) == ([], [], [b"before"])
+
+    await hub.apply_policy(OPEN)
+    await soon(lambda: running and len(seen) >= 3)
+    assert {"rooms/hall", "meanwhile"} <= {each for each in seen if isinstance(each, str)}
+    await speaker.publish("news.today", b"news")
+    await speaker.publish("jobs", b"job")
+    await speaker.publish("jobs", b"durable job", durable=True)
+    await speaker.send(Capability("scan"), b"scan")
+    await agent.send(Capability("light"), b"light")
+    await agent.publish("calls", b"call")
+    wanted = {b"retained", b"retained and new", b"news", b"job", b"durable job", b"scan", b"light", b"call"}
+    await soon(lambda: wanted <= set(heard))
+    assert (await echoes.request("a", b"")).payload == b"here"
+    async with phone.coordinator.lock("door"):
+        assert all(task.cancel() for task in waiting)
+
+
+# -- durable messages --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("way", ["to an agent", "by capability", "to a group", "to a queue"])
+@simulated
+async def test_durable_messages_that_the_receiver_refuses_can_be_replayed(mesh, way):
+    hub, phone = await pair(mesh)
+    heard, sender = [], await phone.register_agent(7)
+
+    async def receiver(handler):
+        agent = await hub.register_agent(1, ["work"], handler)
+        await agent.join_group("work", queue="crew" if way == "to a queue" else None)
+        return agent
+
+    def send(payload):
+        if way in ("to a group", "to a queue"):
+            return sender.publish("work", payload, durable=True)
+        return sender.send(1 if way == "to an agent" else Capability("work"), payload, durable=True)
+
+    gate = asyncio.Event()
+
+    async def handle(message):
+        await gate.wait()
+        heard.append((message.payload, message.from_agent, message.group))
+
+    await receiver(handle)
+    await phone.registry.wait_for_agent(1)
+    receipts = [await send(b"%d" % number) for number in range(2)]
+    await asyncio.sleep(0.5)
+    await hub.apply_policy(HUB)
+    gate.set()
+    with pytest.raises(MessageRefused, match="does not let phone"):
+        await receipts[1].handled()
+    assert await replay_all(hub) == 1
+    await asyncio.sleep(0.5)
+    assert len(await hub.dead_letters()) == 1, "it is still forbidden"
+    await hub.apply_policy(OPEN)
+    await replay_all(hub)
+    await soon(lambda: len(heard) == 2)
+    assert heard[1] == (b"1", *heard[0][1:])
+
+
+@simulated
+async def test_refused_messages_for_an_absent_agent_are_dead_letters_at_once_and_keep_their_order(mesh):
+    hub, phone = await pair(mesh, HUB)
+    heard, sender = [], await phone.register_agent(7)
+    await hub.register_agent(1, handler=lambda message: heard.append(message.payload))
+    await phone.registry.wait_for_agent(1)
+    payloads = [b"%d" % number for number in range(20)]
+    receipts = await asyncio.gather(*(sender.send(1, payload, durable=True) for payload in payloads))
+    with pytest.raises(MessageRefused):
+        await receipts[-1].handled()
+    assert [letter.attempts for letter in await hub.dead_letters()] == [0] * 20
+    await hub.apply_policy(OPEN)
+    await replay_all(hub)
+    await soon(lambda: heard == payloads)
+
+
+@pytest.mark.parametrize("queue", [None, "crew"])
+@simulated
+async def test_the_publisher_keeps_the_copy_of_a_forbidden_member_as_a_dead_letter(mesh, queue):
+    hub, phone = await pair(mesh)
+    heard, publisher = [], await hub.register_agent(1)
+    await (await hub.register_agent(2, handler=lambda message: None)).join_group("news")
+    await (await phone.register_agent(7, handler=heard.append)).join_group("news", queue=queue)
+    await asyncio.sleep(1.0)  # until the hub knows of the queue
+    await (await publisher.publish("news", b"before", durable=True)).handled()
+    await hub.apply_policy(HUB)
+    await (await publisher.publish("news", b"meanwhile", durable=True)).handled()
+    assert (await replay_all(hub), len(heard)) == (0, 1)
+    await hub.apply_policy(OPEN)
+    assert await replay_all(hub) == 1
+    await soon(lambda: len(heard) == 2)
+    assert (heard[1].payload, heard[1].from_agent, heard[1].group) == (b"meanwhile", 1, "news")
+    assert await hub.dead_letters() == []
+
+
+@simulated
+async def test_a_member_that_was_forbidden_at_the_first_durable_message_gets_those_after_the_undoing(mesh):
+    hub, phone = await pair(mesh)
+    heard, publisher = [], await hub.register_agent(1)
+    await (await hub.register_agent(2, handler=lambda message: None)).join_group("news")
+    member = await phone.register_agent(7, handler=heard.append)
+    await member.join_group("news", queue="crew")
+    await soon(lambda: hub.registry.queues_of("news"))
+    await hub.apply_policy(HUB)
+    await publisher.publish("news", b"meanwhile", durable=True)
+    await hub.apply_policy(OPEN)
+    await (await publisher.publish("news", b"after", durable=True)).handled()
+    assert [message.payload for message in heard] == [b"after"]
