@@ -195,11 +195,12 @@ class Outcome {
   item(json) {
     const box = this.#value;
     box.hidden = false;
-    if (!this.#isScrolling && box.scrollHeight - box.scrollTop - box.clientHeight < 40) {
+    if (!this.#isScrolling) {
+      const isAtEnd = box.scrollHeight - box.scrollTop - box.clientHeight < 40; // it costs a layout: once a frame
       this.#isScrolling = true;
       requestAnimationFrame(() => {
         this.#isScrolling = false;
-        box.scrollTop = box.scrollHeight;
+        if (isAtEnd) box.scrollTop = box.scrollHeight;
       });
     }
     box.append(element(isText(json) ? "span" : "div", {}, shortened(isText(json) ? JSON.parse(json) : json)));
