@@ -37,6 +37,7 @@ AWAITED_TASKS = {
     "zmesh/discovery/names.py": 1,
     "zmesh/discovery/search.py": 1,
     "zmesh/etcd.py": 1,
+    "zmesh/functions/calls.py": 3,
     "zmesh/gateway/events.py": 3,
     "zmesh/gateway/live.py": 1,
     "zmesh/gateway/websocket.py": 1,

@@ -16,18 +16,30 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing
+from math import inf
 from types import MethodType
 from typing import Any, Final, Generic, ParamSpec, TypedDict, TypeVar
 from weakref import WeakKeyDictionary
 
-from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, UnknownAgent, UsageError
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    NetworkError,
+    PeerLost,
+    RequestTimeout,
+    UnknownAgent,
+    UnknownFunction,
+    UsageError,
+)
 from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.host import Functions
 from zmesh.functions.marking import Marks, is_unbound, marks_of
 from zmesh.functions.raising import own_error
 from zmesh.functions.signatures import Signature, pack_named
 from zmesh.messaging.arguments import check_ahead, check_destination, check_hedge, check_progress, check_seconds
+from zmesh.messaging.requester import LEAST_TIMEOUT_S
 from zmesh.messaging.requests import OnProgress
+from zmesh.messaging.turns import IS_PATIENT
 from zmesh.model import Capability, Choice, MessagePriority
 
 P = ParamSpec("P")
@@ -117,23 +129,51 @@ class BaseRemote:
             raise catalog.unknown(self.name)
         raise UsageError(f"no worker of {self.name} has told its parameters: pass the arguments by name")
 
-    async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
-        payload = await self._pack(args, kwargs)
+    async def _answer(
+        self, to: int | Capability, args: Positional, kwargs: dict[str, Any], options: dict[str, Any] | None = None
+    ) -> Any:
+        """``options`` are given for a second try, with a function that has just appeared."""
+        if self._signature is None or isinstance(args, bytes):
+            payload = await self._pack(args, kwargs)
+        else:  # the usual way, without a coroutine more
+            payload = self._pack_known(args, kwargs, ())
         agent = self._functions.agent or self._functions.caller()
         try:
-            answer = await agent.request(to, payload, **self._of_request)
-        except (HandlerFailed, UnknownAgent) as error:
-            raise self._explained(error, to) from None
-        return self._read(answer.payload)
+            answer = await agent.request(to, payload, **(options or self._of_request))
+        except NetworkError as error:
+            if options is not None or (options := await self._once_served(error, to, self._of_request)) is None:
+                raise self._explained(error, to) from None
+        else:
+            return self._read(answer.payload)
+        return await self._answer(to, payload, {}, options)
 
     async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
-        payload = await self._pack(args, kwargs)
-        try:
-            async with self._functions.caller().stream(to, payload, **self._of_stream) as items:
-                async for item in items:
-                    yield self._read(item)
-        except (HandlerFailed, UnknownAgent) as error:
-            raise self._explained(error, to) from None
+        payload, options = await self._pack(args, kwargs), self._of_stream
+        while True:
+            items = self._functions.caller().stream(to, payload, **options)
+            try:
+                async with items:
+                    async for item in items:
+                        yield self._read(item)
+                return
+            except NetworkError as error:
+                is_new = options is self._of_stream and not items.count
+                if not is_new or (left := await self._once_served(error, to, options)) is None:
+                    raise self._explained(error, to) from None
+                options = left
+
+    async def _once_served(
+        self, error: NetworkError, to: int | Capability, options: dict[str, Any]
+    ) -> dict[str, Any] | None:
+        """If a call has found no worker and one appears in a moment, the options for another try."""
+        if not (isinstance(error, UnknownAgent) and isinstance(to, Capability)) or self._functions.agent is None:
+            return None
+        node, timeout_s = self._functions.node(), options.get("timeout_s", inf)
+        began = node.plane.runtime.clock()
+        if node.registry.is_offered(to.name) or not await self._functions.catalog.wait_for(to.name, timeout_s):
+            return None
+        left_s = max(timeout_s - (node.plane.runtime.clock() - began), LEAST_TIMEOUT_S)
+        return options | ({"timeout_s": left_s} if left_s < inf else {})
 
     async def _whole(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         """The result of a call, or the list of a stream's items."""
@@ -141,23 +181,31 @@ class BaseRemote:
             return [item async for item in self._items(to, args, kwargs)]
         return await self._answer(to, args, kwargs)
 
-    def _explained(self, error: HandlerFailed | UnknownAgent, to: int | Capability) -> Exception:
+    def _explained(self, error: NetworkError, to: int | Capability) -> Exception:
+        """The error as the caller gets it: of its own class, or with the name of the function."""
         if isinstance(error, HandlerFailed):
+            error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             return own_error(error, self._raises)
-        if isinstance(to, Capability) and not self._functions.node().registry.is_offered(to.name):
+        if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._functions.agent is not None:
+            if self._functions.node().registry.is_offered(to.name):
+                return UnknownFunction(f"no worker takes calls of {to.name!r} now: {error}")
             return self._functions.catalog.unknown(to.name)
-        return error
+        return type(error)(f"{self.name}: {error}") if type(error) in (RequestTimeout, PeerLost) else error
 
     async def _map(self, columns: tuple[Any, ...], fixed: dict[str, Any]) -> AsyncGenerator[Any]:
         calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
         room, unread = asyncio.Semaphore(self._ahead), dict[asyncio.Task[Any], None]()
+
+        async def in_line(row: tuple[Any, ...]) -> Any:
+            IS_PATIENT.set(True)
+            return await self._whole(self._to, row, fixed)
 
         async def feed() -> None:
             try:
                 async with aclosing(_rows(columns)) as rows:
                     await room.acquire()
                     async for row in rows:
-                        call = asyncio.create_task(self._whole(self._to, row, fixed))
+                        call = asyncio.create_task(in_line(row))
                         unread[call] = None
                         calls.put_nowait(call)
                         await room.acquire()
@@ -178,6 +226,7 @@ class BaseRemote:
     async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
         await self._functions.node().startup_peers.wait_for_news()
         catalog = self._functions.catalog
+        await catalog.wait_for(self.name)
         workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
         if not workers:
             raise catalog.unknown(self.name)

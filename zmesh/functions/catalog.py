@@ -9,11 +9,13 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from math import inf
 from typing import Final, NamedTuple
 
 import msgspec
 
-from zmesh.errors import NetworkError, UnknownFunction
+from zmesh.errors import NetworkError, RequestTimeout, UnknownFunction
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.requests import without_deadline
@@ -27,6 +29,7 @@ MARK_KEY: Final = "function"  # in an agent's metadata: the hash of its descript
 PATIENCE_S: Final = 1.0  # of a list for a description; one that comes later is in the next list
 FETCH_S: Final = 10.0  # for the answer of one agent
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
+YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
 MAX_NAMED: Final = 10  # known functions in the text of an error
@@ -89,12 +92,25 @@ class Catalog:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
         return UnknownFunction(f"{error} ({MET_NOBODY})") if self._registry.has_met_nobody else error
 
+    async def wait_for(self, name: str, timeout_s: float = inf) -> bool:
+        """Whether the function is served. If not, wait a moment for nodes that have only just started."""
+        registry = self._registry
+        if not registry.is_offered(name):
+            starts_ms = [node.incarnation for node in registry.nodes() if not (node.is_self or node.is_client)]
+            age_s = (self._runtime.wall_ms() - max(starts_ms, default=0)) / 1000
+            with suppress(RequestTimeout):
+                if abs(age_s) < YOUNG_S:  # its clock may be ahead
+                    await registry._wait(lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), "")
+        return registry.is_offered(name)
+
     def known(self, name: str) -> FunctionInfo | None:
         """The description that most workers of the function have, among those that were fetched."""
         return self._described(self.workers(name))
 
     async def describe(self, name: str | None = None) -> list[FunctionInfo]:
         """See ``AgentNetwork.functions``."""
+        if name:
+            await self.wait_for(name)
         versions: dict[Version, list[Worker]] = {}
         for worker in self.workers():
             versions.setdefault(worker.version, []).append(worker)

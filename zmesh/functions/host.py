@@ -78,12 +78,14 @@ class Functions:
             marks.concurrency if concurrency is None else concurrency,
             marks.raises,
         )
-        server = Server(function, marks, node.config.max_message_bytes, self._context, self._network)
+        server = Server(function, marks, node.plane.runtime, self._context, self._network)
         handlers = node.config.handler_concurrency + (marks.concurrency or 0)  # calls that wait count as handlers
         handler: Any = server  # it takes the messages that a mailbox really has, not any ``AgentMessage``
         agent = node.messenger.register(
             agent_id, [server.name], handler, server.metadata, health, 1, concurrency=handlers
         )
+        if server.places is not None:
+            node.messenger.places.add(agent.agent_id, server.places)
         self._servers = {each: known for each, known in self._servers.items() if each in node.plane.mailboxes}
         self._servers[agent.agent_id] = server
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)

@@ -23,6 +23,8 @@ from zmesh.functions.threads import Lane, Threads
 from zmesh.messaging.handlers import is_coroutine_function, is_resumable, is_streamed, resumable
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.places import Places
+from zmesh.messaging.routing import CONCURRENCY_KEY
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessageType
 
 logger = logging.getLogger("zmesh.handlers")
@@ -37,17 +39,20 @@ class Server:
     """Answers the calls of one function. Raises ``UsageError`` for a function that cannot be served."""
 
     def __init__(
-        self, function: Callable[..., Any], marks: Marks, most_bytes: int, context: MakeContext, network: object
+        self, function: Callable[..., Any], marks: Marks, runtime: NodeRuntime, context: MakeContext, network: object
     ) -> None:
         self._function = function
         self._signature = signature = Signature(function, marks.name)
         self.name: str = signature.name
-        self._raises, self._most_bytes, self._context = marks.raises, most_bytes, context
+        self._raises, self._most_bytes, self._context = marks.raises, runtime.max_message_bytes, context
         info = msgspec.structs.replace(signature.describe(), raises=tuple(kind.__name__ for kind in marks.raises))
         self._description = msgspec.json.encode(info)
         self.metadata = {MARK_KEY: hash_of(self._description)}
-        self.places = Places(marks.concurrency) if marks.concurrency else None
-        self.threads = Threads(asyncio.get_running_loop(), self.name, marks.concurrency or THREADS, network)
+        self.places: Places | None = None
+        if marks.concurrency:
+            self.places = Places(marks.concurrency, runtime.clock)
+            self.metadata[CONCURRENCY_KEY] = str(marks.concurrency)
+        self.threads = Threads(runtime.loop, self.name, marks.concurrency or THREADS, network)
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._is_plain = not (is_coroutine_function(function) or _is_async_generator_function(function))
         if is_resumable(function):
@@ -59,8 +64,13 @@ class Server:
         if message.message_type is BROADCAST and message.group is None:
             return None  # it is for all agents, and so is no call
         if payload == DESCRIBE:
+            self._forgo(message)
             return self._description
-        arguments = signature.read_arguments(payload)
+        try:
+            arguments = signature.read_arguments(payload)
+        except BaseException:
+            self._forgo(message)
+            raise
         if signature.is_stream:
             items = self._items(message, arguments)
             return items if message._is_stream or is_json(payload) else await self._listed(items)
@@ -73,6 +83,10 @@ class Server:
             self._judge(error, message)
             raise
         return signature.write_result(result, is_json(payload))
+
+    def _forgo(self, message: ReceivedMessage) -> None:
+        if self.places is not None:
+            self.places.forgo(message)
 
     def _judge(self, error: Exception, message: ReceivedMessage) -> None:
         """Raise the answer for an error that the function lists, if a caller waits for it."""

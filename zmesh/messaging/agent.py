@@ -47,6 +47,7 @@ from zmesh.messaging.groups.queues import Queues
 from zmesh.messaging.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
+from zmesh.messaging.places import PlacesByAgent
 from zmesh.messaging.requester import Requester, RequestOptions, Terms, terms_of
 from zmesh.messaging.requests import DEADLINE, OnProgress
 from zmesh.messaging.routing import (
@@ -59,6 +60,7 @@ from zmesh.messaging.routing import (
     has_room,
 )
 from zmesh.messaging.streams import Stream
+from zmesh.messaging.turns import Turns
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
 from zmesh.process.forks import senders
 from zmesh.process.loop import LoopThread
@@ -543,6 +545,7 @@ class Messenger:
         self._durable = durable
         self.local = plane.local
         self.router = Router(runtime, plane.links, registry, self.local)
+        self.turns, self.places = Turns(plane, registry, self.router), PlacesByAgent(plane)
         self.requests = plane.requests
         self.request_timeout_s = request_timeout_s
         self._plane = plane
@@ -612,6 +615,8 @@ class Messenger:
         if agent is None:
             raise UnknownAgent(f"agent {agent_id} is not registered on this node")
         agent.forget_routes()
+        self.places.close(agent_id)
+        self.turns.fail(UnknownAgent(f"{agent!r} was closed: register it again"), agent_id)
         self._durable.serve(agent_id, is_there=False)
         groups = self.recipients.groups_of(agent)
         self.groups.forget_agent(agent_id)
@@ -661,7 +666,9 @@ class Messenger:
             return outbox
 
         check_open, until_known = partial(self.check_open, agent), partial(self._until_known, agent)
-        return Requester(agent.agent_id, self._plane, self.router, self._peers, check_open, until_known, outbox_to)
+        return Requester(
+            agent.agent_id, self._plane, self.router, self.turns, self._peers, check_open, until_known, outbox_to
+        )
 
     def _choosable(self) -> list[int]:
         return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
@@ -1034,4 +1041,5 @@ class Messenger:
         for mailbox in self._mailboxes.values():
             mailbox.close()
         self._mailboxes.clear()
+        self.turns.fail(error)
         self.local.close(error)

@@ -53,10 +53,10 @@ class Attempts:
         self._decisive: int | None = None  # the attempt whose end is that of the request
         self._waiting: asyncio.Future[Any] | None = None  # the caller's task during the first attempt; then a future
 
-    async def run(self) -> AgentMessage:
+    async def run(self, first: Destination) -> AgentMessage:
         """Return the answer. In any case, all other attempts are cancelled."""
         watchers, now = self._router.late.watchers, self._clock()
-        first, caller = self._choose(()), asyncio.current_task()
+        caller = asyncio.current_task()
         if caller is None:
             raise UsageError("a request is awaited in a task of asyncio")
         self._plan.begin(now)

@@ -91,12 +91,12 @@ def describe_error(error: BaseException) -> tuple[str, str]:
     return (f"zmesh.{error_type}" if error_type in RESERVED_ERRORS else error_type), error_text
 
 
-def describe_expected(error: BaseException) -> tuple[str, str] | None:
+def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
     """Like ``describe_error``, for an error with which a handler rejects a request; None if the handler has failed."""
     if isinstance(error, ExpectedError):
-        return EXPECTED + error.error_type, error.error_text
+        return EXPECTED + error.error_type, error.error_text, error.details
     if isinstance(error, InvalidArguments) and not error.is_of_call:
-        return INVALID_ARGUMENTS, describe_error(error)[1]
+        return INVALID_ARGUMENTS, describe_error(error)[1], b""
     return None
 
 
@@ -261,11 +261,13 @@ class ResponseSender:
         if not message._is_cancelled:
             self.answer(outbox, message, b"")
 
-    def failure(self, outbox: Outbox, message: ReceivedMessage, error_type: str, error_text: str) -> None:
+    def failure(
+        self, outbox: Outbox, message: ReceivedMessage, error_type: str, error_text: str, details: bytes = b""
+    ) -> None:
         """Tell a requester that its request has failed, and why."""
         if outbox.closed is None:
             route = answer_route(outbox, Kind.FAILURE, message.from_agent, self._agent_id)
-            outbox.append_reply(route, message._number, encode_failure(error_type, error_text))
+            outbox.append_reply(route, message._number, encode_failure(error_type, error_text, details))
 
     def _route(self, outbox: Outbox, to_agent: int) -> Route:
         routes = self._routes.get(outbox)

@@ -23,6 +23,7 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.outbox import OpenRequest, Outbox, Route
 from zmesh.messaging.requests import FollowedRequest, OnProgress, is_callers_error, ttl_of
 from zmesh.messaging.routing import Destination, Router
+from zmesh.messaging.turns import ANY_AGENT, Turns
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType
 from zmesh.registry.registry import StartupPeers
 from zmesh.wire.data import Kind
@@ -94,6 +95,7 @@ class Requester:
         agent_id: int,
         plane: DataPlane,
         router: Router,
+        turns: Turns,
         peers: StartupPeers,
         check_open: Callable[[], None],
         until_known: UntilKnown,
@@ -105,6 +107,7 @@ class Requester:
         self.runtime = plane.runtime
         self.requests = plane.requests
         self.router = router
+        self.turns = turns
         self.until_known = until_known
         self._tracing = plane.runtime.tracing
         self._full_mailboxes = plane.dispatcher.full_mailboxes
@@ -223,17 +226,21 @@ class Requester:
         deadline = clock() + timeout_s
         if not self._peers.have_told:
             timeout_s -= await self.until_known(to, timeout_s)
-        if terms.idempotent:
-            plan = RequestPlan(idempotent=True, hedge_after_s=terms.hedge_after_s)
-            choose, ask = partial(router.choose, to, self.agent_id), partial(self._ask_chosen, data, terms, on_progress)
-            return await Attempts(router, self.runtime.statistics, plan, choose, ask, deadline).run()
         tried: list[Destination] = []
         closed: UnknownAgent | None = None
         while True:
             try:
                 chosen = router.choose(to, self.agent_id, tried)
+                if chosen.limit and to.choice in ANY_AGENT:
+                    chosen, timeout_s = await self.turns.wait(to, self.agent_id, terms.priority, timeout_s, tried)
+                    deadline = clock() + timeout_s
             except UnknownAgent as error:
                 raise closed or error from None
+            if terms.idempotent:
+                plan = RequestPlan(idempotent=True, hedge_after_s=terms.hedge_after_s)
+                choose = partial(router.choose, to, self.agent_id)
+                ask = partial(self._ask_chosen, data, terms, on_progress)
+                return await Attempts(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:
                 return await self._ask_chosen(data, terms, on_progress, chosen, timeout_s)
             except UnknownAgent as error:

@@ -38,7 +38,16 @@ from zmesh.errors import (
 from zmesh.messaging.outbox import OpenRequest, Outbox, ReceivedMessage, Route, received_messages
 from zmesh.model import AgentMessage
 from zmesh.statistics import Counters, DurationCounter
-from zmesh.wire.data import Kind, Progress, Run, decode_failure, decode_progress, encode_credit, encode_watch
+from zmesh.wire.data import (
+    Kind,
+    Progress,
+    Run,
+    decode_failure,
+    decode_progress,
+    encode_credit,
+    encode_watch,
+    failure_details,
+)
 from zmesh.wire.limits import MAX_TTL_MS
 
 logger = logging.getLogger("zmesh.requests")
@@ -367,7 +376,10 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
     if error_type == INVALID_ARGUMENTS:
         return InvalidArguments(error_text, is_of_call=True)
     is_expected = error_type.startswith(EXPECTED)
-    return HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
+    failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
+    if is_expected:
+        failure._details = failure_details(reply.payload)
+    return failure
 
 
 def is_callers_error(error: BaseException) -> bool:

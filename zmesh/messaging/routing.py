@@ -41,6 +41,7 @@ logger = logging.getLogger("zmesh.messaging.routing")
 
 
 MOST_WAITED_FOR: Final = 64  # links whose credit one sender waits for at once
+CONCURRENCY_KEY: Final = "function.concurrency"  # in the metadata of an agent that gives turns
 KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
 LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Choice.STICKY))
 
@@ -59,11 +60,12 @@ class RouteInfo(msgspec.Struct, frozen=True):
 class Destination(Target):
     """An agent that can be chosen, and the link to it."""
 
-    __slots__ = ("incarnation", "outbox", "sent")
+    __slots__ = ("incarnation", "limit", "outbox", "sent")
 
     def __init__(self, agent_id: int, node_id: str, incarnation: int) -> None:
         super().__init__(agent_id, node_id)
         self.incarnation = incarnation
+        self.limit = 0  # its concurrency if it gives turns
         self.outbox: Outbox | None = None  # until the mesh changes
         self.sent: deque[tuple[Outbox, int, int]] = deque()  # messages not known to be acknowledged: last, how many
 
@@ -119,10 +121,9 @@ class Router:
         choice = capability.choice
         pool = self._pools.get(capability.name)
         if pool is None or pool.candidates is None:
-            found = self._found(self._capable(checked_capability(capability.name)))
-            pool = self._pool(capability.name)  # only a capability that some agent has gets a pool
-            pool.candidates = found
-        candidates = pool.candidates
+            pool, candidates = self._refilled(capability.name)
+        else:
+            candidates = pool.candidates
         if self._broken:
             candidates = self._admitted(pool, candidates)
         if excluding:
@@ -137,6 +138,18 @@ class Router:
             self.settle()
         is_usual = capability.key == "" and capability.choice in UNKEYED
         return pool.chooser.choose(candidates, choice, "" if is_usual else _key(capability, from_agent))
+
+    def candidates(self, capability: str) -> Sequence[Destination]:
+        """The agents that ``choose`` chooses among. Raises ``UnknownAgent``."""
+        pool = self._pools.get(capability)
+        pool, found = self._refilled(capability) if pool is None or pool.candidates is None else (pool, pool.candidates)
+        return self._admitted(pool, found) if self._broken else found
+
+    def _refilled(self, capability: str) -> tuple[_Pool, Sequence[Destination]]:
+        found = self._found(self._capable(checked_capability(capability)))
+        pool = self._pool(capability)  # only a capability that some agent has gets a pool
+        pool.candidates = found
+        return pool, found
 
     def choose_punctual(self, capability: Capability, from_agent: int) -> int | None:
         """An agent with the capability whose node is not late; None if there is none."""
@@ -238,6 +251,8 @@ class Router:
             if known is None or known.incarnation != incarnation:
                 known = self._destinations[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
             known.weight, known.distance = weight, self._registry.distance_to(node_id)
+            limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
+            known.limit = int(limit[:9]) if limit.isdecimal() else 0
             found.append(known)
         return found
 

@@ -17,6 +17,7 @@ from zmesh.messaging.outbox import OpenRequest
 from zmesh.messaging.requester import LEAST_TIMEOUT_S, Requester, Terms
 from zmesh.messaging.requests import FollowedRequest, OnProgress
 from zmesh.messaging.routing import Destination
+from zmesh.messaging.turns import ANY_AGENT
 from zmesh.model import Capability
 from zmesh.process.loop import LoopThread
 from zmesh.wire.data import Kind, encode_credit
@@ -218,11 +219,18 @@ class Stream:
         requester, now = self._requester, self._runtime.clock()
         await requester.until_known(to, max(self._followed.deadline(now) - now, LEAST_TIMEOUT_S))
         try:
-            self._tried.append(requester.router.choose(to, requester.agent_id, self._tried))
+            chosen = requester.router.choose(to, requester.agent_id, self._tried)
+            if chosen.limit and to.choice in ANY_AGENT:
+                left_s = self._followed.until - self._runtime.clock()
+                chosen, left_s = await requester.turns.wait(
+                    to, requester.agent_id, self._terms.priority, left_s, self._tried
+                )
+                self._followed.until = self._runtime.clock() + left_s
         except UnknownAgent:
             self._tried.clear()  # an agent that returns may be asked again
             raise
-        return self._tried[-1].agent_id
+        self._tried.append(chosen)
+        return chosen.agent_id
 
     async def _open_at(self, agent_id: int, followed: FollowedRequest) -> OpenRequest:
         """Request the items behind those that have arrived. Raises as ``Agent.request`` does."""

@@ -1,0 +1,111 @@
+"""Plain functions in real threads."""
+
+import asyncio
+import contextvars
+import re
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import zmesh
+from zmesh.functions.threads import Threads
+
+PATIENCE_S = 20.0
+
+
+def alone(home):
+    return zmesh.AgentNetwork(zmesh.NetworkConfig(home=home, listen="127.0.0.1", mdns=False))
+
+
+def test_jobs_that_block_get_a_thread_each_and_have_their_context():
+    variable, together = contextvars.ContextVar("number"), threading.Barrier(8, timeout=PATIENCE_S)
+
+    def work():
+        together.wait()
+        return variable.get()
+
+    async def main():
+        threads, jobs = Threads(asyncio.get_running_loop(), "test", 8), []
+        for number in range(24):
+            variable.set(number)
+            jobs.append(threads.run(work))
+        assert await asyncio.gather(*jobs) == [(number, None) for number in range(24)]
+        threads.close()
+
+    asyncio.run(main())
+
+
+def test_a_cancelled_call_keeps_its_place_until_its_thread_ends(tmp_path):
+    may_end, notes = threading.Event(), []
+
+    @zmesh.function(concurrency=1)
+    def work(context: zmesh.Context, name: str) -> None:
+        context.progress(0.0)
+        may_end.wait(PATIENCE_S)
+        notes.append((name, context.is_cancelled))
+
+    def numbers() -> Iterator[int]:
+        try:
+            while True:
+                yield threading.get_ident()
+        finally:
+            loop.call_soon_threadsafe(closed_in.set_result, threading.get_ident())
+
+    async def main():
+        nonlocal loop, closed_in
+        loop, begun = asyncio.get_running_loop(), asyncio.Event()
+        closed_in = loop.create_future()
+        async with alone(tmp_path) as network:
+            await network.serve(work)
+            first = asyncio.create_task(network.remote(work, on_progress=lambda _: begun.set())("first"))
+            await begun.wait()
+            first.cancel()
+            with pytest.raises(zmesh.RequestTimeout, match="had room"):
+                await network.remote(work, timeout_s=0.05)("second")
+            may_end.set()
+            await network.remote(work)("third")
+            assert notes == [("first", True), ("third", False)]
+
+            await network.serve(numbers)
+            items = network.remote(numbers, ahead=2)()
+            seen = {await anext(items) for _ in range(10)}
+            await items.aclose()
+            assert seen == {await closed_in} != {threading.get_ident()}
+
+    loop = closed_in = None
+    zmesh.run(main())
+
+
+STUCK = """
+import asyncio, sys, threading, zmesh
+
+def stuck(context: zmesh.Context) -> None:
+    context.progress()
+    threading.Event().wait()
+
+async def main():
+    async with zmesh.AgentNetwork(zmesh.NetworkConfig(home=sys.argv[1], listen="127.0.0.1", mdns=False)) as network:
+        await network.serve(stuck)
+        call = asyncio.create_task(network.remote(stuck, on_progress=lambda _: call.cancel())())
+        await asyncio.wait([call])
+
+zmesh.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_a_stuck_call_keeps_no_process_from_ending(tmp_path):
+    done = subprocess.run([sys.executable, "-c", STUCK, tmp_path], capture_output=True, timeout=PATIENCE_S, check=True)
+    assert done.stderr == b""
+
+
+def test_the_first_program_of_the_manual_runs(tmp_path, monkeypatch, capsys):
+    for name, value in {"HOME": str(tmp_path), "LISTEN": "127.0.0.1", "MDNS": "false"}.items():
+        monkeypatch.setenv(f"ZMESH_{name}", value)
+    page = (Path(__file__).parents[2] / "docs/functions.md").read_text(encoding="utf-8")
+    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0], {"__name__": "manual"})  # noqa: S102  # our own page
+    assert capsys.readouterr().out == "the sea\n"
