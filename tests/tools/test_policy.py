@@ -153,6 +153,28 @@ def test_observe_refuses_nothing_and_lists_what_would_be_refused(house: tuple[Pa
     lines_of(hub, "policy", "remove")
 
 
+@pytest.mark.slow
+def test_a_change_is_compared_observed_promoted_and_undone(house: tuple[Path, Path]) -> None:
+    hub, guest = house
+    apply(hub, HOUSE)
+    changed = HOUSE.replace('may.publish-to = ["lobby"]', 'may.ask = ["echo"]')
+    changes = ["guests may no longer publish to lobby", "guests may now ask echo"]
+    assert apply(hub, changed, "observe")["changes"] == lines_of(guest, "policy", "diff", "observed") == changes
+    assert through_door("request", "echo", "hello", home=guest).returncode == ExitCode.REFUSED
+    assert "would be allowed 1 x  phone ask echo" in lines_of(hub, "policy", "observe")
+    lines_of(hub, "policy", "apply", "--observed")
+    assert lines_of(guest, "request", "echo", "hello") == ["hello"]
+    present, first = lines_of(guest, "policy", "history")
+    assert present.endswith(f"by hub (in force): {'; '.join(changes)}")
+    assert lines_of(guest, "policy", "diff", first.split()[0], present.split()[0]) == changes
+    assert lines_of(guest, "policy", "show", first.split()[0]) == HOUSE.splitlines()
+    assert lines_of(hub, "policy", "undo")[0] == f"version {first.split()[0]} is in force on hub, phone"
+    apply(hub, changed, "observe")
+    assert lines_of(hub, "policy", "observe", "--stop")[-1] == "the policy in force stays"
+    assert lines_of(guest, "policy", "show") == HOUSE.splitlines()
+    assert through_door("policy", "apply", "--observed", home=hub).returncode == ExitCode.USAGE
+
+
 def test_a_machine_without_authority_cannot_put_a_policy_in_force(house: tuple[Path, Path]) -> None:
     _, guest = house
     (guest / "policy.toml").write_text(HOUSE)
