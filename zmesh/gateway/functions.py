@@ -10,16 +10,17 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
+import zmesh
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, UnknownAgent, UnknownFunction
-from zmesh.gateway.rights import Rights
+from zmesh.gateway.rights import Rights, with_changes
 from zmesh.model import AgentNode, Capability, Choice, NodeStatus
 
 if TYPE_CHECKING:
-    from zmesh import Agent, AgentNetwork, FunctionInfo, Progress, RequestOptions
+    from zmesh import Agent, AgentNetwork, FunctionInfo, Progress, RegistryEvent, RequestOptions
 
 MARK: Final = "function"  # the key in the metadata of an agent that serves one
 ASK: Final = "ask"
@@ -36,6 +37,35 @@ def is_hidden(rights: Rights, agent: AgentNode | None) -> bool:
     """Whether lists leave an agent out, because it is a function that the caller may not ask."""
     name = _served_by(agent)
     return name is not None and not rights.may(ASK, name)
+
+
+async def visible_events(rights: Rights) -> AsyncGenerator[RegistryEvent]:
+    """``registry.watch()`` without hidden agents. When rights change, those concerned are added or removed."""
+    registry, kinds = rights.network.registry, zmesh.RegistryEventKind
+    shown: set[tuple[str, int]] = set()  # by node and id
+    async with contextlib.aclosing(with_changes(rights, registry.watch())) as events:
+        async for event in events:
+            if event is not None and event.agent is None:
+                yield event
+                continue
+            for each in _functions_added(rights.network) if event is None else [event]:
+                key = each.node.node_id, cast("AgentNode", each.agent).agent_id
+                if each.kind is kinds.AGENT_REMOVED or is_hidden(rights, each.agent):
+                    if key in shown:
+                        shown.remove(key)
+                        yield msgspec.structs.replace(each, kind=kinds.AGENT_REMOVED)
+                elif key not in shown:
+                    shown.add(key)
+                    yield msgspec.structs.replace(each, kind=kinds.AGENT_ADDED)
+                elif event is not None:
+                    yield each
+
+
+def _functions_added(network: AgentNetwork) -> list[RegistryEvent]:
+    nodes = {node.node_id: node for node in network.registry.nodes()}
+    served = [agent for agent in network.registry.agents() if _served_by(agent) is not None]
+    added = zmesh.RegistryEventKind.AGENT_ADDED
+    return [zmesh.RegistryEvent(kind=added, node=nodes[agent.node_id], agent=agent) for agent in served]
 
 
 def about(agent: AgentNode) -> dict[str, object]:

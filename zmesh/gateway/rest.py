@@ -42,6 +42,7 @@ from zmesh.gateway.functions import (
     functions_for,
     is_hidden,
     values_of,
+    visible_events,
     with_nearest,
     with_progress,
 )
@@ -151,8 +152,8 @@ async def events(request: Request, _: NoTerms) -> Response:
     """List the nodes and agents, then report each change."""
 
     async def changes() -> Events:
-        async for event in gateway_of(request).network.registry.watch():
-            if not is_hidden(caller_of(request), event.agent):
+        async with contextlib.aclosing(visible_events(caller_of(request))) as found:
+            async for event in found:
                 yield "change", _change(event)
 
     return await streamed(request, changes())

@@ -13,12 +13,12 @@ import asyncio
 import enum
 import hashlib
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final, Self, TypeVar, cast
 from weakref import WeakSet
 
 import zmesh.security
@@ -36,6 +36,7 @@ SUBSCRIBE: Final = "subscribe to"
 NODE_RULE: Final = "the rights of the gateway's machine"
 HOW_TO_GET_IN: Final = "type 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 
+T = TypeVar("T")
 Listener = Callable[[], None]
 
 _permit: ContextVar[Permit | None] = ContextVar("permit", default=None)  # of the running request
@@ -314,6 +315,38 @@ class Permit:
         # The running task has just looked at the token itself, and is about to get the error.
         if self._may_cancel and self._task is not None and self._task is not asyncio.current_task():
             self._is_cancelling = self._task.cancel()
+
+
+async def with_changes(rights: Rights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
+    """Yield the items of a generator, and None between them whenever the rights may have changed. Closes it."""
+    news, has_changed = asyncio.Event(), False
+
+    def note_change() -> None:
+        nonlocal has_changed
+        has_changed = True
+        news.set()
+
+    following, stop = None, rights.listen(note_change)
+    try:
+        while True:
+            following = asyncio.ensure_future(anext(items, None))
+            following.add_done_callback(lambda _: news.set())
+            while has_changed or not following.done():
+                if has_changed:
+                    has_changed = False
+                    yield None
+                else:
+                    await news.wait()
+                    news.clear()
+            if (item := following.result()) is None:
+                return
+            yield item
+    finally:
+        stop()
+        if following is not None:
+            following.cancel()
+            await asyncio.gather(following, return_exceptions=True)
+        await cast("AsyncGenerator[T]", items).aclose()
 
 
 class ValidTokens:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, cast
 
 import msgspec
 from msgspec import Struct
@@ -43,7 +43,7 @@ from zmesh.gateway.flow import (
     StreamWindow,
     content_of,
 )
-from zmesh.gateway.functions import chosen, explained, is_hidden, problem_of
+from zmesh.gateway.functions import chosen, explained, problem_of, visible_events
 from zmesh.gateway.memberships import GroupPaused, Memberships
 from zmesh.gateway.nesting import for_json, outline
 from zmesh.gateway.protocol import Codec, Line, check_content, check_size
@@ -52,8 +52,6 @@ from zmesh.gateway.state import OutsiderState
 from zmesh.model import destination, now_ms
 from zmesh.process.tasks import is_cancelled
 from zmesh.security import Act
-
-T = TypeVar("T")
 
 MOST_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
 UNACKNOWLEDGED: Final = 64  # the other side must acknowledge at least after so many ops
@@ -122,7 +120,7 @@ class Session:
         while self._is_speaker_outdated:
             caller = self.caller.copy()
             speaker = await self._gateway.agent_of(caller)
-            if self._is_speaker_outdated and caller.has_same_token(self.caller):
+            if self._agent is None and caller.has_same_token(self.caller):
                 self._gateway.held[speaker.agent_id] += 1
                 self._change_speaker(speaker)
         return self._speaker
@@ -507,11 +505,9 @@ class Session:
     # -- nodes, agents and shared state --------------------------------------------------------------------------------
 
     async def _presence(self, request: op.PresenceOp) -> Reply:
-        async with _closing(self._network.registry.watch()) as events:
+        async with aclosing(visible_events(self.caller)) as events:
             async for event in events:
                 await self.buffer.room()
-                if is_hidden(self.caller, event.agent):
-                    continue
                 agent = None if event.agent is None else op.agent_row(event.agent)
                 self._tell(op.ChangeOp(request.id, event.kind, op.node_row(event.node), agent, event.reason))
         return op.EndOp(request.id)
@@ -584,11 +580,6 @@ _CARRY_OUT: Final[Mapping[type, Callable[[Session, Any], None]]] = {  # ops that
     op.TakenOp: Session._taken,
     op.ProgressOp: Session._progress,
 }
-
-
-def _closing(iterator: AsyncIterator[T]) -> aclosing[AsyncGenerator[T]]:
-    """End a watch with the block, not at its garbage collection."""
-    return aclosing(cast("AsyncGenerator[T]", iterator))
 
 
 def _value_op(number: int, key: str, found: DistributedState | None, contents: Mapping[str, Any]) -> op.ValueOp:

@@ -6,19 +6,16 @@ and not whether it was there.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 import zmesh
 from zmesh.errors import ConcurrentWrites, LockLost, NetworkError, Refused
+from zmesh.gateway.rights import Rights, with_changes
 from zmesh.model import ConsistencyLevel, DistributedState
-
-if TYPE_CHECKING:
-    from zmesh.gateway.rights import Rights
 
 T = TypeVar("T")
 
@@ -112,48 +109,27 @@ class OutsiderState:
         Keys are left out while the caller may not read them, and are yielded as soon as it may. Each is read after
         ``until_ready()``.
         """
-        due: dict[str, None] = {}
         shown: dict[str, bool] = {}  # the keys that the caller has a value of, and whether it has missed changes
-        news, have_rights_changed = asyncio.Event(), False
-
-        async def follow() -> None:
-            async with _closing(self._state.watch(prefix)) as keys:
-                async for key in keys:
-                    due[key] = None
-                    news.set()
-
-        def review() -> None:
-            nonlocal have_rights_changed
-            shown.update([(key, True) for key in shown if not self.may_read(key)])
-            have_rights_changed = True
-            news.set()
-
-        following = asyncio.ensure_future(follow())
-        following.add_done_callback(lambda _: news.set())
-        stop = self._rights.listen(review)
+        stop = self._rights.listen(lambda: shown.update([(key, True) for key in shown if not self.may_read(key)]))
         try:
-            while not following.done():
-                await news.wait()
-                news.clear()
-                if have_rights_changed:
-                    have_rights_changed = False
-                    due.update(dict.fromkeys(key for key in await self._state.keys(prefix) if key not in shown))
-                    due.update(dict.fromkeys(key for key, is_stale in shown.items() if is_stale))
-                for key in list(due):
-                    if until_ready is not None and self.may_read(key):
-                        await until_ready()
-                    del due[key]
-                    contents = await self._contents_if_readable(key)
-                    if contents:
-                        shown[key] = False
-                        yield key, contents
-                    elif contents is not None and shown.pop(key, None) is not None:
-                        yield key, contents
-            following.result()
+            async with aclosing(with_changes(self._rights, self._state.watch(prefix))) as changes:
+                async for changed in changes:
+                    for key in await self._withheld(prefix, shown) if changed is None else [changed]:
+                        if until_ready is not None and self.may_read(key):
+                            await until_ready()
+                        contents = await self._contents_if_readable(key)
+                        if contents:
+                            shown[key] = False
+                            yield key, contents
+                        elif contents is not None and shown.pop(key, None) is not None:
+                            yield key, contents
         finally:
             stop()
-            following.cancel()
-            await asyncio.gather(following, return_exceptions=True)
+
+    async def _withheld(self, prefix: str, shown: Mapping[str, bool]) -> list[str]:
+        """The keys that a watch has left out."""
+        unknown = [key for key in await self._state.keys(prefix) if key not in shown]
+        return unknown + [key for key, is_stale in shown.items() if is_stale]
 
     async def _contents_if_readable(self, key: str) -> dict[str, Any] | None:
         try:
