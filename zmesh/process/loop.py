@@ -26,7 +26,7 @@ LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "con
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
-    except ImportError:  # an extra: zmesh-agents[uvloop]
+    except (ImportError, RuntimeError):  # it is an extra, and cannot be imported after the main thread has ended
         return None
     return uvloop.new_event_loop
 
