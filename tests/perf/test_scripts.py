@@ -117,6 +117,12 @@ def test_routing(rows_of: Any) -> None:
 
 
 @pytest.mark.slow
+def test_request_costs(rows_of: Any) -> None:
+    rows = rows_of("request_costs.py", "--scale", 0.001, "--loop", "asyncio")
+    assert any(row["metric"] == "times_by_id" and "capability of 8" in row["variant"] for row in rows)
+
+
+@pytest.mark.slow
 def test_streams(rows_of: Any) -> None:
     rows = rows_of("streams.py", "--case", "stream/64", "--loop", "asyncio", "--scale", 0.01)
     assert ratios_in(rows, "messages_per_second")

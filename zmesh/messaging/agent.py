@@ -116,7 +116,7 @@ class Agent:
         self._capability_routes: dict[object, CapabilityRoute] = {}  # of plain sends by capability
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
-        self._most_bytes = self._requester.runtime.max_message_bytes
+        self._most_bytes = messenger.max_message_bytes
         self._groups = messenger.groups
         self._tracing = messenger.tracing
         senders.add(self)
@@ -547,7 +547,7 @@ class Messenger:
         self.router = Router(runtime, plane.links, registry, self.local)
         self.turns, self.places = Turns(plane, registry, self.router), PlacesByAgent(plane)
         self.requests = plane.requests
-        self.request_timeout_s = request_timeout_s
+        self.request_timeout_s, self.max_message_bytes = request_timeout_s, runtime.max_message_bytes
         self._plane = plane
         self.queues = Queues(runtime, registry, self.router, plane.requests, self._append)
         self.groups = Groups(plane, seal, self.queues, self.announce, announce_publisher, peers)
