@@ -6,25 +6,28 @@ import asyncio
 import contextlib
 import datetime
 import json
+import logging
 import re
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 from msgspec.structs import replace
 
 import zmesh.security
-from zmesh.errors import NetworkError, UsageError
+from zmesh.errors import KeystoreError, NetworkError, UsageError
 from zmesh.model import now_ms
 from zmesh.tools.commands import CommandContext
-from zmesh.tools.console import Report
+from zmesh.tools.console import Incomplete, Report
 from zmesh.tools.options import SWITCH, Argument, ClientChoice, Reports, disk_command, keystore_of, network_command
 from zmesh.tools.output import clock_time
 
 if TYPE_CHECKING:
     from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore
+
+logger = logging.getLogger("zmesh.audit")
 
 # -- recording commands ------------------------------------------------------------------------------------------------
 
@@ -35,9 +38,16 @@ NOT_NOTED: Final = {
     *("completion", "dead-letters list", "doctor", "events", "listen", "losses", "mcp", "members", "ping"),
     *("policy check", "policy explain", "policy show", "publish", "raft status", "ready", "report", "request"),
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
-    *("state watch", "tokens", "top", "why"),
+    *("state watch", "machines", "tokens", "top", "why"),
 }
-SHOWN: Final = ("node", "file", "to", "letters", "name")  # arguments without secrets; all switches are shown too
+SHOWN: Final = (
+    "node",
+    "file",
+    "to",
+    "letters",
+    "name",
+    "roles",
+)  # arguments without secrets; all switches are shown too
 SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
 
 
@@ -47,7 +57,7 @@ def noted(name: str, choice: ClientChoice, arguments: Mapping[str, object]) -> I
     try:
         yield
     except NetworkError as error:
-        note_command(name, choice, arguments, str(error))
+        note_command(name, choice, arguments, error)
         raise
     note_command(name, choice, arguments)
 
@@ -58,26 +68,44 @@ async def noted_beside_loop(name: str, choice: ClientChoice, arguments: Mapping[
     try:
         yield
     except NetworkError as error:
-        await asyncio.to_thread(note_command, name, choice, arguments, str(error))
+        await asyncio.to_thread(note_command, name, choice, arguments, error)
         raise
     await asyncio.to_thread(note_command, name, choice, arguments)
 
 
-def note_command(name: str, choice: ClientChoice, arguments: Mapping[str, object], failure: str = "") -> None:
-    """Record an administrative command. Blocks. Raises ``KeystoreError``."""
-    if name in NOT_NOTED or not (keystore := _keystore(choice)).exists():
+def note_command(
+    name: str, choice: ClientChoice, arguments: Mapping[str, object], error: NetworkError | None = None
+) -> None:
+    """Record an administrative command. Blocks.
+
+    If the log cannot be written, raises an error that says first what has become of the command.
+    """
+    try:
+        _append(name, choice, arguments, error)
+    except KeystoreError as unwritten:
+        missing = f"missing in the audit log: {unwritten}"
+        if error is None:
+            raise Incomplete(f"'{name}' was done, but is {missing}") from None
+        if isinstance(error, Incomplete):
+            raise Incomplete(f"{error}. It is also {missing}") from None
+        logger.warning("'%s' has failed, which is %s", name, missing)  # the command's own error matters more
+
+
+def _append(name: str, choice: ClientChoice, arguments: Mapping[str, object], error: NetworkError | None) -> None:
+    if name in NOT_NOTED or arguments.get("is_list") or not (keystore := _keystore(choice)).exists():
         return
-    given = [str(value) for key, value in arguments.items() if key in SHOWN and value not in (None, False, ())]
+    given = [str(value) for key, value in arguments.items() if key in SHOWN and value not in (None, False, (), [])]
+    given += cast("list[str]", arguments.get("roles", []))
     given += [f"--{SWITCH_NAMES.get(key, key).replace('_', '-')}" for key, value in arguments.items() if value is True]
     act = zmesh.security.AuditEntry(
         at_ms=now_ms(),
         event=zmesh.security.AuditEvent.COMMAND,
         who=zmesh.security.acting_user(),
         target=" ".join([name, *given]),
-        outcome="failed" if failure else "done",
-        detail=failure,
+        outcome="done" if error is None or isinstance(error, Incomplete) else "failed",
+        detail=str(error or ""),
     )
-    keystore.audit().append([act])
+    keystore.audit().append([act], may_use_reserve=True)
 
 
 def _keystore(choice: ClientChoice) -> Keystore:

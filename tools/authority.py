@@ -19,6 +19,7 @@ from zmesh.tools.options import (
     keystore_of,
     network_command,
 )
+from zmesh.tools.reach import told
 
 if TYPE_CHECKING:
     from zmesh import (
@@ -49,21 +50,24 @@ async def authority_list(context: CommandContext) -> Reports:
 @network_command("authority give", "let another machine invite and revoke too, while the founding one is away", MEMBER)
 async def authority_give(context: CommandContext, node: str) -> Reports:
     await context.until_settled()
-    await context.network.give_authority(node)
-    yield Report("authority_given", [f"{node} holds the authority too, for five years"], {"node_id": node})
+    outcome = await context.network.give_authority(node, timeout_s=context.timeout_s)
+    given = Report("authority_given", [f"{node} holds the authority too, for five years"], {"node_id": node})
+    for report in told(given, outcome.reach):
+        yield report
 
 
 @network_command("authority take", "take a member's share back; it stays a member", MEMBER)
 async def authority_take(context: CommandContext, node: str) -> Reports:
     await context.until_settled()
-    outcome = await context.network.take_authority(node)
+    outcome = await context.network.take_authority(node, timeout_s=context.timeout_s)
     lines = [f"{node} has no share in the authority any more"]
     if any(holder.node_id == node and holder.is_founding for holder in context.network.authority()):
         lines = [f"{node} has the founding key, which cannot be taken back: it may still do everything"]
     if outcome.must_join_again:
         lines.append(f"it had let in {', '.join(outcome.must_join_again)}: invite them again")
     fields = {"node_id": node, "must_join_again": list(outcome.must_join_again)}
-    yield Report("authority_taken", lines, fields)
+    for report in told(Report("authority_taken", lines, fields), outcome.reach):
+        yield report
 
 
 @disk_command("authority recovery", "print the founding key as a code to write down and lock away")

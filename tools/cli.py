@@ -11,7 +11,7 @@ import contextlib
 import shutil
 import sys
 import textwrap
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -23,6 +23,7 @@ import zmesh.tools.completion
 import zmesh.tools.dead_letters
 import zmesh.tools.doctor
 import zmesh.tools.functions
+import zmesh.tools.invitations
 import zmesh.tools.machines
 import zmesh.tools.members
 import zmesh.tools.messages
@@ -71,7 +72,8 @@ Each setting can be given by its flag, by an environment variable, or by a key i
 stand in brackets. A flag overrides the variable, and the variable overrides the file.
 
 exit codes: 0 done; 1 failed, for example because no answer came in time; 2 wrong usage, configuration or key
-directory; 3 refused by the mesh; 4 no node answered, or no such agent or key; 130 interrupted."""
+directory; 3 refused by the mesh; 4 no node answered, or no such agent or key; 5 done, but not everywhere or
+not completely; 130 interrupted."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -92,13 +94,7 @@ def _main(argv: Sequence[str] | None) -> int:
 def _run(command: Command, choice: ClientChoice, console: Console, arguments: dict[str, Any]) -> int:
     reports = command.on_disk(choice, **arguments) if command.on_disk is not None else None
     if reports is not None or command.run is None:
-        try:
-            for report in reports or ():
-                _show(console, report)
-        except KeyboardInterrupt:
-            if not command.is_endless:
-                raise
-        return ExitCode.OK
+        return _show_all(command, console, reports or ())
     if command.needs_node:
         silence = silent_node(choice.network_config())
         raise NobodyThere(silence or "no node of this mesh runs here, or it has not joined yet: start 'zmesh-node'")
@@ -108,10 +104,25 @@ def _run(command: Command, choice: ClientChoice, console: Console, arguments: di
         arguments["payload"] = sys.stdin.buffer.read() if text == "-" else text.encode(errors="surrogateescape")
     if command.files is not None:
         arguments["files"] = {name: read_input(name) for name in dict.fromkeys(command.files(arguments))}
-    with logging_to(console, choice.log_level), stop_on_signals() as stop:
-        is_done = zmesh.run(_on_mesh(choice, console, partial(command.run, **arguments), stop))
+    try:
+        with logging_to(console, choice.log_level), stop_on_signals() as stop:
+            is_done = zmesh.run(_on_mesh(choice, console, partial(command.run, **arguments), stop))
+    except NobodyThere:
+        if command.alone is None:
+            raise
+        return _show_all(command, console, command.alone(choice, **arguments))
     # An endless command is ended by an interruption. Any other command is incomplete then.
     return ExitCode.OK if is_done or command.is_endless else ExitCode.INTERRUPTED
+
+
+def _show_all(command: Command, console: Console, reports: Iterable[Report]) -> int:
+    try:
+        for report in reports:
+            _show(console, report)
+    except KeyboardInterrupt:
+        if not command.is_endless:
+            raise
+    return ExitCode.OK
 
 
 def _show(console: Console, report: Report) -> None:

@@ -25,8 +25,8 @@ from typing import NoReturn, TextIO
 
 import msgspec
 
-from zmesh.errors import InvitationError, NetworkError, Refused, UnknownAgent, UsageError
-from zmesh.model import now_ms
+from zmesh.errors import ConfigurationError, InvitationError, NetworkError, Refused, UnknownAgent, UsageError
+from zmesh.model import clean, now_ms
 
 
 class Report(msgspec.Struct, frozen=True):
@@ -133,13 +133,13 @@ class Console:
 
 
 def _print_beside(report: Report) -> None:
-    complain(*map(clean, report.lines))
+    complain(*report.lines)
 
 
 def complain(*lines: str) -> None:
-    """Write to standard error. If that fails, only these lines are lost."""
+    """Write to standard error, with escapes as ``Console.lines`` does. If that fails, only these lines are lost."""
     with contextlib.suppress(OSError):
-        print(*lines, sep="\n", file=sys.stderr, flush=True)
+        print(*map(clean, lines), sep="\n", file=sys.stderr, flush=True)
 
 
 @contextlib.contextmanager
@@ -147,7 +147,7 @@ def logging_to(console: Console, level: str) -> Iterator[None]:
     """Log to standard error, or through the console if that is the same terminal."""
     on_its_terminal = sys.stderr.isatty() and sys.stdout.isatty() and not console.as_json
     handler = ConsoleLogHandler(console) if on_its_terminal else logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    handler.setFormatter(LogFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     # The root logger's level does not limit libraries that set the level of their own logger, such as zeroconf.
     handler.setLevel(level.upper())
     root = logging.getLogger()
@@ -161,6 +161,17 @@ def logging_to(console: Console, level: str) -> Iterator[None]:
         root.setLevel(before)
 
 
+class LogFormatter(logging.Formatter):
+    """Keeps a message on one line, and indents a traceback, so that no text in them can pass for another record."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 -- the name in ``logging``
+        return clean(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        first, *traceback = super().format(record).split("\n")
+        return "\n".join([first, *(f"  {clean(line)}" for line in traceback)])
+
+
 class ConsoleLogHandler(logging.Handler):
     """Writes log records through the console, so that they do not interrupt the line being typed."""
 
@@ -171,11 +182,6 @@ class ConsoleLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Write the record, with the traceback of an exception."""
         self._console.lines(self.format(record).splitlines())
-
-
-def clean(text: str) -> str:
-    """Escape all characters that are not printable."""
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
 MAX_INPUT_BYTES = 64 * 1024 * 1024  # the largest message
@@ -205,6 +211,7 @@ class ExitCode(IntEnum):
     USAGE = 2
     REFUSED = 3
     NOBODY = 4
+    INCOMPLETE = 5
     INTERRUPTED = 130
 
 
@@ -216,8 +223,13 @@ class NoSuchMessage(NetworkError):
     """No node knows the state of a message."""
 
 
+class Incomplete(NetworkError):
+    """A command has done its work, but not on all machines, or not all of it. Its reports came before this."""
+
+
 # All other errors are failures at run time.
 _CODES: tuple[tuple[type[NetworkError], ExitCode], ...] = (
+    (Incomplete, ExitCode.INCOMPLETE),
     (InvitationError, ExitCode.REFUSED),
     (Refused, ExitCode.REFUSED),
     (UnknownAgent, ExitCode.NOBODY),
@@ -232,6 +244,12 @@ def exit_code_of(error: NetworkError) -> ExitCode:
     return next((code for kind, code in _CODES if isinstance(error, kind)), ExitCode.FAILED)
 
 
+def error_lines(error: NetworkError) -> list[str]:
+    """The text of an error, escaped. It may quote others, so only a list of mistakes in a file has several lines."""
+    is_list = isinstance(error, ConfigurationError) and hasattr(error, "problems")
+    return [clean(line) for line in (str(error).split("\n") if is_list else [str(error)])]
+
+
 def run_program(program: str, body: Callable[[], int]) -> int:
     """Run a program, and convert whatever ends it to an exit code and at most one sentence.
 
@@ -241,7 +259,8 @@ def run_program(program: str, body: Callable[[], int]) -> int:
         _prepare_streams()
         return body()
     except NetworkError as error:
-        complain(f"{program}: {error}")
+        first, *more = error_lines(error)
+        complain(f"{program}: {first}", *more)
         return exit_code_of(error)
     except KeyboardInterrupt:
         # A second interruption, while Python exits, would change the code.

@@ -228,7 +228,7 @@ def _print_answers(answers: _Answers, as_json: bool, is_endless: bool) -> int:
 
 def _end(code: int, error: str) -> int:
     if error:
-        complain(f"zmesh: {error}")
+        complain(*f"zmesh: {error}".split("\n"))
     return code
 
 

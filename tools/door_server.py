@@ -22,7 +22,7 @@ from zmesh.gateway.rights import Permit
 from zmesh.tools.audit import noted_beside_loop
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.commands import CommandContext
-from zmesh.tools.console import ExitCode, NoSuchMessage, Report, exit_code_of
+from zmesh.tools.console import ExitCode, NoSuchMessage, Report, error_lines, exit_code_of
 from zmesh.tools.door import READ_BYTES, VERSION, new_unpacker
 from zmesh.tools.door_socket import door_of, is_of_this_user, short_name
 from zmesh.tools.options import ClientChoice, Command, NodeRuns, choose
@@ -114,7 +114,7 @@ class _Door:
             _, words, variables, directory = line
             code, error = await self._carry_out(caller, [os.fsdecode(word) for word in words], variables, directory)
         except NetworkError as failure:
-            code, error = exit_code_of(failure), str(failure)
+            code, error = exit_code_of(failure), "\n".join(error_lines(failure))
         except ConnectionError:
             raise  # the caller has disconnected, for example by Ctrl-C, which is not a failure
         except Exception:
@@ -176,7 +176,16 @@ class _Door:
 async def _listed(reports: Iterable[Report]) -> AsyncIterator[Report]:
     """Yield the same reports, but read them on a thread, because this may involve long files."""
     left = iter(reports)
-    while some := await asyncio.to_thread(lambda: list(islice(left, AT_ONCE))):
+    while True:
+        some: list[Report] = []
+        try:
+            await asyncio.to_thread(some.extend, islice(left, AT_ONCE))
+        except NetworkError:  # the reports before the error say what was done
+            for report in some:
+                yield report
+            raise
+        if not some:
+            return
         for report in some:
             yield report
 

@@ -1,44 +1,30 @@
-"""The commands that found a mesh, invite machines, and take them out."""
+"""The commands that found a mesh, list its machines, change their roles, and take them out."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias
 
-import zmesh
+import msgspec
+from msgspec.structs import replace
+
 import zmesh.security
-from zmesh.config import parse_peer_address
-from zmesh.errors import KeystoreError
-from zmesh.model import (
-    now_ms,
-)
+from zmesh.errors import UsageError
+from zmesh.model import now_ms
 from zmesh.tools.commands import CommandContext, in_rows
 from zmesh.tools.console import Report
-from zmesh.tools.options import (
-    Argument,
-    ClientChoice,
-    Reports,
-    disk_command,
-    keystore_of,
-    local_addresses,
-    network_command,
-    seconds,
-    whole_number,
-)
-from zmesh.tools.output import (
-    INVITATION_S,
-    clock_time,
-    next_machine,
-)
+from zmesh.tools.options import SWITCH, Argument, ClientChoice, Reports, disk_command, keystore_of, network_command
+from zmesh.tools.output import clock_time, table
+from zmesh.tools.reach import gathered, told, warned
 
 if TYPE_CHECKING:
-    from zmesh.security import Administration, Outcome, Ruling
-
-
-# -- founding a mesh, inviting machines --------------------------------------------------------------------------------
+    from zmesh.security import Administration, InventoryListing, Machine, Outcome, Reach, Ruling
 
 DEFAULT_MESH = "default"
-DEFAULT_VALID_S = 3600
+NO_NODE = "no node runs here, or none answers: start 'zmesh-node'"
+MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "NODE")
 
 
 @disk_command("init", "found a mesh on this machine, as 'zmesh-node' does by itself")
@@ -55,117 +41,208 @@ def init(choice: ClientChoice) -> list[Report]:
     return [Report("founded", lines, {"mesh": mesh, "mesh_id": mesh_id, "directory": str(config.home / mesh)})]
 
 
-def invite_on_disk(
-    choice: ClientChoice,
-    valid: float,
-    machines: int,
-    address: Sequence[str] | None,
-    name: str | None,
-    role: Sequence[str] | None,
-) -> list[Report]:
-    """Prints only the join string, for scripts."""
-    config = choice.network_config()
-    authority = keystore_of(config).authority()
-    addresses = address or local_addresses(config)
-    if not addresses:
-        raise KeystoreError(
-            "no node runs here that could let the new machine in: start 'zmesh-node', or give a node's --address"
-        )
-    join = authority.create_invitation(
-        now_ms(), int(valid * 1000), addresses, free_name=name, roles=role or (), machines=machines
-    )
-    return [Report("invitation", [join], {"join": join, "valid_s": valid, "addresses": list(addresses)})]
+# -- without a running node --------------------------------------------------------------------------------------------
+
+Decide: TypeAlias = "Callable[[Administration], Outcome]"
+Tell: TypeAlias = "Callable[[Outcome], Iterable[Report]]"
 
 
-def _parse_address(text: str) -> str:
-    parse_peer_address(text)
-    return text
+def has_way_out(choice: ClientChoice) -> bool:
+    """Whether a node runs on this machine, or the user has said where to find one."""
+    return bool(keystore_of(choice.network_config()).running() or choice.bootstrap or choice.discover)
+
+
+def decide_on_disk(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[Report] | None:
+    """Decide at once if nobody can be told. None if the mesh must be joined, to tell others or to find the node."""
+    keystore = keystore_of(choice.network_config())
+    keystore.authority()  # a machine without one need not join
+    if has_way_out(choice):
+        return None
+    try:
+        return decide_alone(choice, decide, tell)
+    except zmesh.security.UnknownNode:
+        if keystore.is_alone():
+            raise
+        return None
+
+
+def decide_alone(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[Report]:
+    """Decide with the data on this machine. The next node that runs here tells the others."""
+    keystore = keystore_of(choice.network_config())
+    outcome = decide(keystore.administration())
+    return tell(replace(outcome, reach=keystore.inventory().untold(outcome.concerns, now_ms(), NO_NODE)))
+
+
+# -- the inventory -----------------------------------------------------------------------------------------------------
+
+CHECK_S = 2.0  # for running nodes to say that they have all decisions
+
+
+def machines_alone(choice: ClientChoice) -> Iterator[Report]:
+    return _machine_reports(keystore_of(choice.network_config()).inventory().alone(now_ms(), NO_NODE), None)
 
 
 @network_command(
-    "invite",
-    "print a join string, good once, for 'zmesh-node --join' on the next machine",
-    Argument(
-        "--valid", "how long the string is good for (default: 3600)", "SECONDS", seconds, {"default": DEFAULT_VALID_S}
-    ),
-    Argument("--machines", "how many machines can join with it (default: 1)", "N", whole_number, {"default": 1}),
-    Argument(
-        "--address",
-        "an address of this mesh that the new machine can reach; may be repeated (default: this machine's nodes)",
-        "tcp://HOST:PORT",
-        _parse_address,
-        {"action": "append"},
-    ),
-    Argument("--name", "give this name back to a machine that has lost its keys", "NAME"),
-    Argument("--role", "a role for the new machine, such as guest; may be repeated", "ROLE", str, {"action": "append"}),
-    on_disk=invite_on_disk,
+    "machines",
+    "list every machine that was ever let in: its roles, version, last contact and certificate",
+    on_disk=lambda choice: None if has_way_out(choice) else machines_alone(choice),
+    alone=machines_alone,
+    listed_as="machines",
 )
-async def invite(context: CommandContext) -> Reports:
-    join = context.network.invite(INVITATION_S)
-    yield Report("invitation", next_machine(join), {"join": join, "valid_s": INVITATION_S})
+async def machines(context: CommandContext) -> Reports:
+    """JSON has all fields of ``Machine``, and ``lacks``: why one of its nodes may lack decisions of the authority."""
+    await context.until_settled()
+    network, timeout_s = context.network, context.timeout_s
+    listing, reach = await asyncio.gather(network.inventory(timeout_s), network.reach(min(CHECK_S, timeout_s)))
+    for report in _machine_reports(listing, reach):
+        yield report
 
 
-# -- revoking machines -------------------------------------------------------------------------------------------------
-
-MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "NODE")
-
-
-def _on_this_disk(
-    choice: ClientChoice, decide: Callable[[Administration], Outcome], tell: Callable[[Outcome], Report]
-) -> list[Report] | None:
-    """Decide with the data on this machine; None if only the mesh knows the node."""
-    config = choice.network_config()
-    keystore = keystore_of(config)
-    desk = keystore.administration()
-    try:
-        report = tell(decide(desk))
-    except zmesh.security.UnknownNode:
-        return None
-    if not keystore.running():
-        return [
-            report,
-            Report("", ["the other nodes do not know this yet, because no node runs here: start 'zmesh-node'"]),
-        ]
-    return [report]
+_LACKS = {
+    "silent": "has not confirmed the latest decisions",
+    "not_stored": "cannot store decisions",
+    "earlier_version": "ignores all decisions",
+}
 
 
-def _revoked(node: str) -> Callable[[Outcome], Report]:
-    def tell(outcome: Outcome) -> Report:
-        name = outcome.rulings[0].name or node
-        lines = [
-            f"{name} is taken out of the mesh: every node ends its connections with it, and admits it no more",
-            f"by mistake? 'zmesh reinstate {name}'. For a new installation: 'zmesh invite --name {name}'",
-        ]
-        if outcome.must_join_again:
-            again = ", ".join(outcome.must_join_again)
-            lines.append(f"machines that it had let in must join again: {again}. Invite those that you know")
-        return Report("revoked", lines, {"node_id": name, "must_join_again": list(outcome.must_join_again)})
-
-    return tell
+def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator[Report]:
+    causes = {each.node_id.partition("/")[0]: each.cause for each in (reach.unreached if reach else ())}
+    lacks = ["" if each.is_revoked else _LACKS.get(causes.get(each.name, ""), "") for each in listing.machines]
+    heads = ["MACHINE", "ROLES", "VERSION", "LAST CONTACT", "CERTIFIED UNTIL", "KEY", "NOTES"]
+    head, *lines = table([heads, *map(_machine_row, listing.machines, lacks)])
+    yield Report("", [head if lines else "no machines yet: start 'zmesh-node'"])
+    for line, machine, lack in zip(lines, listing.machines, lacks, strict=True):
+        yield Report("machine", [line], {**msgspec.to_builtins(machine), "lacks": lack})
+    yield from warned(zmesh.security.warnings_about(listing.machines))
+    yield from gathered(listing.reach)
 
 
-def revoke_on_disk(choice: ClientChoice, node: str) -> list[Report] | None:
-    return _on_this_disk(choice, lambda desk: desk.revoke(node, {}, now_ms()), _revoked(node))
+def _machine_row(machine: Machine, lack: str) -> list[str]:
+    unheard = "never" if machine.admitted_ms else "?"
+    contact = clock_time(machine.last_contact_ms) if machine.last_contact_ms else unheard
+    notes = [
+        "revoked" * machine.is_revoked,
+        "expired" * (0 < machine.expires_ms < now_ms()),
+        "holds the authority" * machine.has_authority,
+        f"on {machine.home}" * bool(machine.home),
+        lack,
+    ]
+    return [
+        machine.name or "?",
+        "?" if machine.roles is None else ", ".join(machine.roles) or "-",
+        machine.version or "?",
+        "now" if machine.is_there else contact,
+        clock_time(machine.expires_ms).partition(" ")[0] if machine.expires_ms else "?",
+        machine.fingerprint or "?",
+        ", ".join(filter(None, notes)),
+    ]
 
 
-@network_command("revoke", "take a machine out of the mesh: lost, stolen, sold", MACHINE, on_disk=revoke_on_disk)
+# -- roles -------------------------------------------------------------------------------------------------------------
+
+
+def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
+    """Roles may be separated by commas, as ``machines`` prints them."""
+    found = [role for word in roles for role in word.split(",") if role]
+    if bool(found) is none:
+        raise UsageError(
+            "name all roles that the machine has from now on, or give --none ('zmesh machines' lists them)"
+        )
+    return found
+
+
+def _roles_set(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
+    name = outcome.rulings[0].name.partition("/")[0]
+    has = f"only the role{'s' * (len(roles) > 1)} {', '.join(roles)}" if roles else "no role"
+    report = Report("roles_set", [f"{name} has {has} from now on"], {"node_id": name, "roles": list(roles)})
+    return told(report, outcome.reach, outcome.warnings)
+
+
+def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Tell]:
+    chosen = _chosen_roles(roles, none)
+    return lambda desk: desk.set_roles(node, chosen, {}, now_ms()), partial(_roles_set, chosen)
+
+
+@network_command(
+    "role",
+    "replace the roles of a machine, also while it is off: role laptop guest",
+    MACHINE,
+    Argument("roles", "all roles that it has from now on", "ROLE", options={"nargs": "*"}),
+    Argument("--none", "take all its roles away", options=SWITCH),
+    on_disk=lambda choice, **given: decide_on_disk(choice, *_set_roles(**given)),
+    alone=lambda choice, **given: decide_alone(choice, *_set_roles(**given)),
+    has_prompt_options=True,
+)
+async def role(context: CommandContext, node: str, roles: Sequence[str], none: bool) -> Reports:
+    chosen = _chosen_roles(roles, none)
+    await context.until_settled()
+    for report in _roles_set(chosen, await context.network.set_roles(node, chosen, timeout_s=context.timeout_s)):
+        yield report
+
+
+# -- revoking ----------------------------------------------------------------------------------------------------------
+
+
+def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
+    name = outcome.rulings[0].name or node
+    lines = [f"{name} is taken out of the mesh: a node that knows this ends its connections, and admits it no more"]
+    for each in outcome.withdrawn:
+        knew = "knew" if name in each.used_by else "may have known"
+        others = [user for user in each.used_by if user != name]
+        check = f". Check that these, which joined with it, are yours: {zmesh.security.some_of(others)}" * bool(others)
+        lines.append(
+            f"the invitation {each.id}, which it {knew}, was good for {each.left} more, and is withdrawn{check}"
+        )
+    lines.append(f"by mistake? 'zmesh reinstate {name}'. For a new installation: 'zmesh invite --name {name}'")
+    if outcome.must_join_again:
+        again = ", ".join(outcome.must_join_again)
+        lines.append(f"machines that it had let in must join again: {again}. Invite those that you know")
+    fields = {
+        "node_id": name,
+        "must_join_again": list(outcome.must_join_again),
+        "withdrawn": msgspec.to_builtins(outcome.withdrawn),
+    }
+    return told(Report("revoked", lines, fields), outcome.reach, outcome.warnings)
+
+
+def _revoke(node: str) -> tuple[Decide, Tell]:
+    return lambda desk: desk.revoke(node, {}, now_ms()), partial(_revoked, node)
+
+
+@network_command(
+    "revoke",
+    "take a machine out of the mesh: lost, stolen, sold",
+    MACHINE,
+    on_disk=lambda choice, node: decide_on_disk(choice, *_revoke(node)),
+    alone=lambda choice, node: decide_alone(choice, *_revoke(node)),
+)
 async def revoke(context: CommandContext, node: str) -> Reports:
     await context.until_settled()
-    yield _revoked(node)(await context.network.revoke(node))
+    for report in _revoked(node, await context.network.revoke(node, timeout_s=context.timeout_s)):
+        yield report
 
 
-def _reinstated(outcome: Outcome) -> Report:
+def _reinstated(outcome: Outcome) -> Iterator[Report]:
     names = [ruling.name or zmesh.security.key_label(ruling) for ruling in outcome.rulings]
-    return Report("reinstated", [f"{', '.join(names)} may come back, with the keys that it has"], {"nodes": names})
+    report = Report("reinstated", [f"{', '.join(names)} may come back, with the keys that it has"], {"nodes": names})
+    return told(report, outcome.reach)
 
 
-def reinstate_on_disk(choice: ClientChoice, node: str) -> list[Report] | None:
-    return _on_this_disk(choice, lambda desk: desk.reinstate(node, now_ms()), _reinstated)
+def _reinstate(node: str) -> tuple[Decide, Tell]:
+    return lambda desk: desk.reinstate(node, now_ms()), _reinstated
 
 
-@network_command("reinstate", "let a machine in again that was revoked by mistake", MACHINE, on_disk=reinstate_on_disk)
+@network_command(
+    "reinstate",
+    "let a machine in again that was revoked by mistake",
+    MACHINE,
+    on_disk=lambda choice, node: decide_on_disk(choice, *_reinstate(node)),
+    alone=lambda choice, node: decide_alone(choice, *_reinstate(node)),
+)
 async def reinstate(context: CommandContext, node: str) -> Reports:
-    yield _reinstated(await context.network.reinstate(node))
+    await context.until_settled()
+    for report in _reinstated(await context.network.reinstate(node, timeout_s=context.timeout_s)):
+        yield report
 
 
 @disk_command("revoked", "list the machines that were taken out of the mesh")

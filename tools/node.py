@@ -26,7 +26,7 @@ from zmesh.errors import InvitationError, NetworkError, UsageError
 from zmesh.gateway.rights import Permit
 from zmesh.model import AgentMessage, MeshStatus, now_ms
 from zmesh.tools.commands import CommandContext
-from zmesh.tools.console import Console, ExitCode, Report, logging_to, output_lost, read_input, run_program
+from zmesh.tools.console import Console, ExitCode, Incomplete, Report, logging_to, output_lost, read_input, run_program
 from zmesh.tools.door_server import open_door
 from zmesh.tools.offers import Offer, echo_offer, load_offers, offered, start_offer
 from zmesh.tools.options import (
@@ -46,6 +46,7 @@ from zmesh.tools.options import (
     network_command,
 )
 from zmesh.tools.output import INVITATION_S, RegistryReports, banner, incident_report, mesh_report, message_report
+from zmesh.tools.reach import UNREACHED
 from zmesh.tools.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
 
 if TYPE_CHECKING:
@@ -428,16 +429,32 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
         if command.files is not None:
             arguments["files"] = {name: await _read_at_the_prompt(name) for name in command.files(arguments)}
         with Permit(context.rights):
-            async with contextlib.aclosing(command.run(context, **arguments)) as reports:
-                found = [report async for report in reports]
+            found, shortfall = await _all_of(command.run(context, **arguments))
     except NetworkError as error:
         typed = line.encode(errors="surrogateescape").decode(errors="backslashreplace")
         return Report("error", [f"! {error}"], {"command": typed, "error": type(error).__name__, "text": str(error)})
     name = command.name.partition(" ")[0]
     lines = [line for report in found for line in report.lines] or ["nothing"]
-    fields = [dict(report.fields) for report in found if report.event]
+    fields = [dict(report.fields) for report in found if report.event not in ("", UNREACHED)]
     listed_as = "found" if name in _PROMPT_GROUPS else command.listed_as
-    return Report("result", lines, {"command": name, **({listed_as: fields} if listed_as else fields[0])})
+    result: dict[str, object] = {"command": name, **({listed_as: fields} if listed_as else fields[0])}
+    if shortfall:
+        lines.append(f"! {shortfall}")
+        unreached = [dict(report.fields) for report in found if report.event == UNREACHED]
+        result = {UNREACHED: unreached, **result, "incomplete": shortfall}
+    return Report("result", lines, result)
+
+
+async def _all_of(reports: Reports) -> tuple[list[Report], str]:
+    """The reports of a command, and what it has left undone. Raises its other errors."""
+    found: list[Report] = []
+    try:
+        async with contextlib.aclosing(reports):
+            async for report in reports:
+                found.append(report)
+    except Incomplete as shortfall:
+        return found, str(shortfall)
+    return found, ""
 
 
 async def _read_at_the_prompt(name: str) -> bytes:
@@ -454,7 +471,8 @@ def parse_line(line: str) -> tuple[Command, dict[str, Any]] | None:
         return None
     if name in _PROMPT_COMMANDS:
         command = _PROMPT_COMMANDS[name]
-        arguments = _parse_quoted(command, rest) if command.files else _parse_words(command, rest.strip())
+        is_quoted = command.files is not None or command.has_prompt_options
+        arguments = _parse_quoted(command, rest) if is_quoted else _parse_words(command, rest.strip())
     elif name in _PROMPT_GROUPS:
         command, arguments = _parse_as_in_a_shell(name, rest.strip())
     elif name in COMMANDS:

@@ -279,8 +279,8 @@ def check_utf_8(text: str) -> str:
 class Argument(msgspec.Struct, frozen=True):
     """An argument of a command, or an option if its name begins with dashes.
 
-    At the prompt, only the commands of a group, such as ``state get``, have options. For other commands, a word with
-    dashes is text.
+    At the prompt, only the commands of a group, such as ``state get``, have options, and those that ask for them. For
+    other commands, a word with dashes is text.
     """
 
     name: str
@@ -349,8 +349,10 @@ class Command(msgspec.Struct, frozen=True):
     run: Callable[..., Reports] | None = None
     on_disk: Callable[..., Iterable[Report] | None] | None = None
     in_node: Callable[..., Reports] | None = None  # like ``run``, for a node that has locked its files
+    alone: Callable[..., Iterable[Report]] | None = None  # like ``on_disk``, after no node has answered
     listed_as: str = ""  # the JSON name for the list of reports at the prompt; empty if there is always one report
     in_shell: bool = True
+    has_prompt_options: bool = False  # at the prompt it is typed as in a shell, like the commands of a group
     needs_node: bool = False  # only a running node of this machine can execute it; it never joins the mesh
     # Names the files of the caller that these arguments refer to. ``run`` gets their contents by name, as ``files``.
     files: Callable[[Mapping[str, Any]], Iterable[str]] | None = None
@@ -413,7 +415,18 @@ TOPICS = {
         "purge",
     ),
     "shared state": ("state", "raft"),
-    "machines": ("machines", "admit", "revoke", "reinstate", "revoked", "drain", "maintenance", "authority", "init"),
+    "machines": (
+        "machines",
+        "role",
+        "admit",
+        "revoke",
+        "reinstate",
+        "revoked",
+        "drain",
+        "maintenance",
+        "authority",
+        "init",
+    ),
     "who may do what": ("policy", "token", "tokens", "revoke-token", "certificate", "audit"),
     "stored data": ("backup", "restore", "encrypt"),
     "watching and measuring": ("top", "events", "losses", "ping", "bench", "ready", "report"),

@@ -18,9 +18,10 @@ from zmesh.model import (
     MissedMessages,
     NodeInfo,
     NodeStatus,
+    clean,
     payload_fields,
 )
-from zmesh.tools.console import Report, clean
+from zmesh.tools.console import Report
 
 if TYPE_CHECKING:
     from zmesh import Agent, Incident, NetworkInfo, RegistryEvent, RegistryEventKind

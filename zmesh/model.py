@@ -357,3 +357,12 @@ def payload_fields(payload: bytes) -> dict[str, object]:
 def is_agent_id(value: object) -> bool:
     """Whether ``value`` is an unsigned 64-bit integer, as agent ids are."""
     return isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= _MAX_U64
+
+
+def clean(text: str) -> str:
+    """Escape characters that are not printable, so that text from others cannot steer a terminal or forge a line."""
+    return (
+        text
+        if text.isprintable()
+        else "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+    )

@@ -118,8 +118,9 @@ OTHER_COMMANDS = {
     "state backup, state restore, dead-letters list, dead-letters replay, dead-letters purge, policy check, "
     "backup, restore, audit follow, audit export, authority recovery, authority restore",
     "concern only this node": "leave, dead-letters, replay, purge, maintenance, ready, help, quit",
-    "show the mesh": "members, agents, events, ping, authority list, raft status, policy show, policy explain",
-    "need a share in the authority": "invite, admit, revoke, reinstate, authority give, authority take, "
+    "show the mesh": "members, machines, agents, "
+    "events, ping, authority list, raft status, policy show, policy explain",
+    "need a share in the authority": "invite, admit, role, revoke, reinstate, authority give, authority take, "
     "policy apply, policy observe, policy remove",
     "are decided by the nodes that they ask": "why, doctor, drain, bench, losses, top, report, audit verify, "
     "audit search, raft snapshot, raft transfer, raft add, raft remove, raft auto",

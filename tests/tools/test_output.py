@@ -35,8 +35,8 @@ from zmesh import (
     UsageError,
     __version__,
 )
-from zmesh.model import payload_fields
-from zmesh.tools.console import ExitCode, Report, clean, exit_code_of, run_program
+from zmesh.model import clean, payload_fields
+from zmesh.tools.console import ExitCode, Report, exit_code_of, run_program
 from zmesh.tools.members import agent_row, node_row
 from zmesh.tools.output import (
     SHOWN_CHARACTERS,
