@@ -253,27 +253,27 @@ def run_program(directory: Path, code: str, more: dict[str, str] | None = None) 
 
 
 def test_the_programs_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
-    hello, shout = blocks("README.md", "python")
+    (hello,) = blocks("README.md", "python")
     assert len(hello.splitlines()) <= 10
-    (tmp_path / "shout.py").write_text(shout, encoding="utf-8")
+    (tmp_path / "hello.py").write_text(hello, encoding="utf-8")
+    ((_, *serve),) = [words for words in commands("README.md") if "--agent" in words]
+    ((_, *call),) = [words for words in commands("README.md") if "call" in words]
     at = ("--listen", f"tcp://127.0.0.1:{node_port()}", "--name", "desk")
-    with Program(
-        command("zmesh-node", "--json", *at, "--agent", "shout:shout"), home=tmp_path, more=DEFAULT_TIMES
-    ) as node:
+    with Program(command("zmesh-node", "--json", *at, *serve), home=tmp_path, more=DEFAULT_TIMES) as node:
         node.event("banner")
-        assert f"```\n{run_program(tmp_path, hello, DEFAULT_TIMES)}```" in text_of("README.md")
-        assert run("zmesh", "request", "shout", "hello", home=tmp_path).stdout == b"HELLO"
+        assert f"# {run_program(tmp_path, hello, DEFAULT_TIMES)}" in text_of("README.md")
+        assert f"# {run('zmesh', *call, home=tmp_path).stdout.decode()}```" in text_of("README.md")
 
 
 @pytest.mark.slow
 def test_the_first_agent_answers_a_shell_and_a_program(tmp_path: Path) -> None:
     agents, program = blocks("docs/start.md", "python")
     (tmp_path / "my_agents.py").write_text(agents, encoding="utf-8")
-    ((_, *request),) = [words for words in commands("docs/start.md") if "request" in words]
+    ((_, *request),) = [words for words in commands("docs/start.md") if "call" in words]
     at = ("--listen", f"tcp://127.0.0.1:{node_port()}", "--name", "desk")
-    with Program(command("zmesh-node", "--json", *at, "--agent", "my_agents:count"), home=tmp_path) as node:
+    with Program(command("zmesh-node", "--json", *at, "--agent", "my_agents"), home=tmp_path) as node:
         node.event("banner")
-        assert run("zmesh", *request, home=tmp_path).stdout == b"5"
+        assert run("zmesh", *request, home=tmp_path).stdout == b"5\n"
         assert run_program(tmp_path, program) == "5\n"
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+import zmesh.security
 from zmesh.errors import HandlerFailed, InvalidArguments, PeerError, RequestTimeout, UnknownAgent, UsageError
 from zmesh.model import Capability, Choice
 from zmesh.tools.commands import CommandContext
@@ -99,16 +100,14 @@ async def call(
 
 
 async def _described(context: CommandContext, name: str) -> FunctionInfo:
-    """Raises ``UnknownFunction``, with the nearest names."""
+    """Raises ``Refused``, and ``UnknownFunction`` with the nearest names."""
+    context.network.check_roles(None, zmesh.security.Act.ASK, name)
     if not context.is_there(Capability(name)):
         await context.until_settled()
     for info in await context.network.functions(name):
         return info
     if any("function" in each.metadata for each in context.network.registry.agents(capability=name)):
-        raise PeerError(
-            f"no node has described {name!r}: its nodes do not answer, or the policy does not let this machine ask it "
-            "('zmesh doctor' tells which)"
-        )
+        raise PeerError(f"the nodes that serve {name!r} do not answer: 'zmesh doctor' says what is wrong with them")
     if context.is_there(Capability(name)):
         raise UnknownAgent(
             f"{name!r} is a capability of agents that take bytes: ask it with 'zmesh request {name} TEXT'"

@@ -99,6 +99,7 @@ MCP = {
 COMMAND = {
     "send": ("ask shout", "shout hi"),
     "request": ("ask shout", "shout hi", "shout hi --stream"),
+    "call": ("ask shout", "shout"),
     "publish": ("publish to news", "news hi"),
     "say": ("publish to news", "#news hi"),
     "listen": ("subscribe to news", "--group news"),
@@ -118,7 +119,7 @@ OTHER_COMMANDS = {
     "state backup, state restore, dead-letters list, dead-letters replay, dead-letters purge, policy check, "
     "backup, restore, audit follow, audit export, authority recovery, authority restore",
     "concern only this node": "leave, dead-letters, replay, purge, maintenance, ready, help, quit",
-    "show the mesh": "members, machines, agents, "
+    "show the mesh": "functions, members, machines, agents, "
     "events, ping, authority list, raft status, policy show, policy explain",
     "need a share in the authority": "invite, admit, role, revoke, reinstate, authority give, authority take, "
     "policy apply, policy observe, policy remove",

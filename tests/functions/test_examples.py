@@ -1,0 +1,71 @@
+"""The three examples with functions run as their first lines say, and stay short."""
+
+import ast
+import json
+import signal
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+
+import pytest
+
+from perf._servers import free_port, node_port
+from tests.tools.programs import PATIENCE_S, ROOT, Program, command, environment, example
+
+NAMES = ("planner", "web_app", "telemetry")
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_example_is_short_and_has_little_plumbing(name):
+    text = (ROOT / "examples" / f"{name}.py").read_text()
+    code = text.splitlines()[ast.parse(text).body[0].end_lineno :]
+    plumbing = [line for line in code if any(word in line for word in ("zmesh", "mesh.", ".remote("))]
+    assert len(text.splitlines()) < 60
+    assert len(plumbing) < 8
+    assert not any(word in text for word in ("cast(", "type: ignore", "encode(", "json.", "threading"))
+
+
+def worker(home, *specs):
+    agents = [word for spec in specs for word in ("--agent", f"{ROOT / 'examples' / spec}")]
+    return Program(command("zmesh-node", "--json", "--listen", f"tcp://127.0.0.1:{node_port()}", *agents), home=home)
+
+
+def printed(home, *words):
+    done = subprocess.run(example(*words), env=environment(home), capture_output=True, text=True, timeout=PATIENCE_S)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.splitlines()
+
+
+@pytest.mark.slow
+def test_planner_and_telemetry_print_their_results(tmp_path):
+    with worker(tmp_path, "planner.py:write", "telemetry.py") as first:
+        machine = first.event("banner")["node_id"]
+        with worker(tmp_path, "planner.py:report") as second:
+            second.event("banner")
+            assert printed(tmp_path, "planner", "rain") == [
+                f"{title}: A few words on the {title} of rain" for title in ("causes", "effects", "future")
+            ]
+            assert printed(tmp_path, "telemetry") == [f"{machine}: 48,000 samples, loudest at 50 Hz"]
+
+
+@pytest.mark.slow
+def test_web_application_answers_under_gunicorn(tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    serve = [sys.executable, "-m", "gunicorn", "--chdir", str(ROOT / "examples"), "--preload", "--bind", address]
+
+    def post(top):
+        try:
+            answer = urllib.request.urlopen(f"http://{address}/keywords?top={top}", b"text=a+sea,+Sea", PATIENCE_S)
+        except urllib.error.HTTPError as error:
+            answer = error
+        with answer:
+            return answer.status, json.load(answer)
+
+    with worker(tmp_path, "web_app.py") as node, Program([*serve, "web_app:app"], home=tmp_path) as site:
+        node.event("banner")
+        site.error("Listening at")
+        assert post(1) == (200, [{"word": "sea", "count": 2}])
+        assert post(0) == (422, {"error": "keywords: argument `top`: expected `int` >= 1, got 0"})
+        site.signal(signal.SIGTERM)
+        assert site.wait()[0] == 0
