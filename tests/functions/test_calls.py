@@ -27,6 +27,10 @@ def count(n: int) -> Iterator[int]:
     yield from range(n)
 
 
+async def backwards(word: str) -> Iterator[str]:
+    return reversed(word)
+
+
 async def serve(node, function, **options):
     agent = await node.call(node.network.serve, function, **options)
     await asyncio.sleep(ANNOUNCED_S)
@@ -77,6 +81,8 @@ async def test_every_kind_of_function_is_served(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     for function in (add, double, Shop(3).quote, letters, logged(count)):
         await serve(b, function)
+    await serve(b, backwards)
+    assert await read(a, backwards, "ab") == ["b", "a"]
     await serve(b, functools.partial(add, b=10), name="add_ten")
     assert [await call(a, each, 4) for each in (add, "add", double, "twice", Shop.quote, "add_ten")] == [
         5,
@@ -113,6 +119,8 @@ async def test_mistakes_name_their_remedy(mesh):
         a.network.remote(add, b=2)
     with pytest.raises(zmesh.UsageError, match=r"serve\(instance.quote\)"):
         await serve(a, Shop.quote)
+    with pytest.raises(zmesh.UsageError, match="has no name"):
+        await serve(a, lambda: None)
     with pytest.raises(zmesh.UsageError, match="name='add'"):
         zmesh.function("add")
 
@@ -238,6 +246,39 @@ async def test_a_call_has_progress_and_passes_its_deadline_on(mesh):
     assert 2.5 < remaining_s < 3.2
 
 
+POLICY = b"""
+[hub]
+nodes = ["a"]
+may.do = "everything"
+
+[workers]
+nodes = ["b"]
+may.offer = ["plan"]
+
+[planners]
+capabilities = ["plan"]
+may.ask = ["add"]
+"""
+
+
+@directed
+async def test_a_function_calls_with_the_rights_of_its_capability(mesh):
+    async def plan(context: zmesh.Context) -> int:
+        return await context.network.remote(add)(1)
+
+    a, b = await mesh.node("a"), await mesh.node("b")
+    await serve(a, add, concurrency=1)
+    await serve(a, count, concurrency=1)
+    await serve(b, plan)
+    await serve(b, add)
+    await a.call(a.network.apply_policy, POLICY)
+    assert await call(a, plan) == 2
+    assert await a.call(a.network.remote(add).all, 1) == {"a": 2}  # b may not offer it
+    with pytest.raises(zmesh.Refused):
+        await read(b, count, 1)
+    assert "count" not in [info.name for info in await b.call(b.network.functions)]
+
+
 @directed
 async def test_a_stream_that_is_left_stops_its_generator_and_frees_its_place(mesh):
     ended = []
@@ -325,10 +366,25 @@ async def test_map_yields_while_its_source_waits_and_raises_errors_in_their_plac
 
 
 @directed
+async def test_map_sends_each_item_as_it_was_when_it_came(mesh):
+    def total(numbers: list[int]) -> int:
+        return sum(numbers)
+
+    def refilled():
+        buffer = [0]
+        for buffer[0] in range(3):
+            yield buffer
+
+    a = await mesh.node("a")
+    await serve(a, total)
+    assert await a.call(listed, a.network.remote(total).map(refilled())) == [0, 1, 2]
+
+
+@directed
 async def test_all_has_the_outcome_of_every_worker(mesh):
     a, b, c = await mesh.node("a"), await mesh.node("b"), await mesh.node("c")
     await serve(b, Shop(2).quote, agent_id=1)
-    await serve(b, Shop(3).quote, agent_id=2)
+    await serve(b, zmesh.function(name="price")(Shop(3).quote), agent_id=2)
     await serve(c, Shop(None).quote)
     outcomes = await a.call(a.network.remote("price").all, 5)
     assert isinstance(outcomes.pop("c"), zmesh.HandlerFailed)

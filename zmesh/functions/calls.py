@@ -35,6 +35,7 @@ from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.host import Functions
 from zmesh.functions.marking import Marks, is_unbound, marks_of
 from zmesh.functions.raising import own_error
+from zmesh.functions.serving import SERVING
 from zmesh.functions.signatures import Signature, pack_named
 from zmesh.messaging.arguments import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 from zmesh.messaging.requester import LEAST_TIMEOUT_S
@@ -45,9 +46,25 @@ from zmesh.model import Capability, Choice, MessagePriority
 P = ParamSpec("P")
 R = TypeVar("R")
 Positional = tuple[Any, ...] | bytes  # or all arguments, which a blocking remote has packed in its own thread
+Names = tuple[str, ...]
 MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
-REQUEST_OPTIONS: Final = ("timeout_s", "priority", "idempotent", "hedge_after_s", "idle_timeout_s", "on_progress")
-STREAM_OPTIONS: Final = ("timeout_s", "priority", "idempotent", "idle_timeout_s", "on_progress", "ahead", "resume")
+REQUEST_OPTIONS: Final[Names] = (
+    "timeout_s",
+    "priority",
+    "idempotent",
+    "hedge_after_s",
+    "idle_timeout_s",
+    "on_progress",
+)
+STREAM_OPTIONS: Final[Names] = (
+    "timeout_s",
+    "priority",
+    "idempotent",
+    "idle_timeout_s",
+    "on_progress",
+    "ahead",
+    "resume",
+)
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
 
 
@@ -120,11 +137,13 @@ class BaseRemote:
 
     async def _names(self) -> list[str]:
         """The parameters of a function that is known by its name alone."""
-        await self._functions.node().startup_peers.wait_for_agent(Capability(self.name))
-        catalog = self._functions.catalog
-        info = catalog.known(self.name) or next(iter(await catalog.describe(self.name)), None)
-        if info is not None:
-            return list(info.arguments.get("properties", ()))
+        node, catalog = self._functions.node(), self._functions.catalog
+        if (names := catalog.parameters(self.name)) is not None:
+            return names
+        await node.startup_peers.wait_for_agent(Capability(self.name))
+        await catalog.describe(self.name)
+        if (names := catalog.parameters(self.name)) is not None:
+            return names
         if not catalog.workers(self.name):
             raise catalog.unknown(self.name)
         raise UsageError(f"no worker of {self.name} has told its parameters: pass the arguments by name")
@@ -137,7 +156,9 @@ class BaseRemote:
             payload = await self._pack(args, kwargs)
         else:  # the usual way, without a coroutine more
             payload = self._pack_known(args, kwargs, ())
-        agent = self._functions.agent or self._functions.caller()
+        agent = self._functions.agent
+        if agent is None or SERVING.get() is not None:
+            agent = self._functions.caller()
         try:
             answer = await agent.request(to, payload, **(options or self._of_request))
         except NetworkError as error:
@@ -196,16 +217,17 @@ class BaseRemote:
         calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
         room, unread = asyncio.Semaphore(self._ahead), dict[asyncio.Task[Any], None]()
 
-        async def in_line(row: tuple[Any, ...]) -> Any:
+        async def in_line(payload: bytes) -> Any:
             IS_PATIENT.set(True)
-            return await self._whole(self._to, row, fixed)
+            return await self._whole(self._to, payload, {})
 
         async def feed() -> None:
             try:
                 async with aclosing(_rows(columns)) as rows:
                     await room.acquire()
                     async for row in rows:
-                        call = asyncio.create_task(in_line(row))
+                        payload = await self._pack(row, fixed)  # now: a source may fill the same array again
+                        call = asyncio.create_task(in_line(payload))
                         unread[call] = None
                         calls.put_nowait(call)
                         await room.acquire()
@@ -230,22 +252,24 @@ class BaseRemote:
         workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
         if not workers:
             raise catalog.unknown(self.name)
-        await self._pack(args, kwargs)  # what cannot be sent is the caller's mistake, not each worker's
+        payload = await self._pack(args, kwargs)  # what cannot be sent is the caller's mistake, not each worker's
+
+        outcomes: tuple[type[Exception], ...] = (NetworkError, *self._raises)
 
         async def outcome(agent_id: int) -> Any:
             try:
-                return await self._whole(agent_id, args, kwargs)
-            except (NetworkError, *self._raises) as error:
+                return await self._whole(agent_id, payload, {})
+            except outcomes as error:
                 return error
 
         calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
         try:
-            outcomes = [await call for call in calls]
+            results = [await call for call in calls]
         finally:
             await _cancelled(calls)
         on_node = Counter(worker.node_id for worker in workers)
         keys = [one.node_id if on_node[one.node_id] == 1 else f"{one.node_id}/{one.agent_id}" for one in workers]
-        return dict(zip(keys, outcomes, strict=True))
+        return dict(zip(keys, results, strict=True))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -321,7 +345,7 @@ class NamedCall(Coroutine[Any, Any, Any]):
         """For asyncio, as for any coroutine."""
         return self._begun().send(value)
 
-    def throw(self, *error: Any) -> Any:  # type: ignore[override]  # the base class has two signatures for it
+    def throw(self, *error: Any) -> Any:
         """For asyncio, as for any coroutine."""
         return self._begun().throw(*error)
 

@@ -30,6 +30,7 @@ PATIENCE_S: Final = 1.0  # of a list for a description; one that comes later is 
 FETCH_S: Final = 10.0  # for the answer of one agent
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
 YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
+PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without a look at all workers
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
 MAX_NAMED: Final = 10  # known functions in the text of an error
@@ -73,6 +74,8 @@ class Catalog:
     def __init__(self, runtime: NodeRuntime, registry: Registry, caller: Callable[[], Agent]) -> None:
         self._runtime, self._registry, self._caller = runtime, registry, caller
         self._known: dict[Version, FunctionInfo] = {}
+        self._parameters: dict[str, list[str]] = {}
+        self._parameters_until = 0.0
         self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
 
     def workers(self, name: str | None = None) -> list[Worker]:
@@ -103,9 +106,14 @@ class Catalog:
                     await registry._wait(lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), "")
         return registry.is_offered(name)
 
-    def known(self, name: str) -> FunctionInfo | None:
-        """The description that most workers of the function have, among those that were fetched."""
-        return self._described(self.workers(name))
+    def parameters(self, name: str) -> list[str] | None:
+        """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
+        now = self._runtime.clock()
+        if now >= self._parameters_until:
+            self._parameters, self._parameters_until = {}, now + PARAMETERS_S
+        if name not in self._parameters and (info := self._described(self.workers(name))) is not None:
+            self._parameters[name] = list(info.arguments.get("properties", ()))
+        return self._parameters.get(name)
 
     async def describe(self, name: str | None = None) -> list[FunctionInfo]:
         """See ``AgentNetwork.functions``."""
@@ -159,12 +167,17 @@ class Catalog:
     async def _ask(self, worker: Worker) -> None:
         name, announced = worker.version
         try:
-            answer = await self._caller().request(worker.agent_id, DESCRIBE, timeout_s=self._runtime.patient(FETCH_S))
+            caller, own, access = self._caller(), self._runtime.node_id, self._runtime.access
+            if worker.node_id != own and not access.would_admit(
+                own, caller.agent_id, worker.node_id, worker.agent_id, ""
+            ):
+                return  # a list must not fill the audit log with refusals
+            answer = await caller.request(worker.agent_id, DESCRIBE, timeout_s=self._runtime.patient(FETCH_S))
             if len(answer.payload) > MAX_DESCRIPTION_BYTES or hash_of(answer.payload) != announced:
                 raise ValueError("its answer is too large, or is not the one that it has announced")
             info = msgspec.json.decode(answer.payload, type=FunctionInfo)
-            if info.name != name:
-                raise ValueError("it has described another function")
+            if info.name != name or not isinstance(info.arguments.get("properties", {}), dict):
+                raise ValueError("it has described something else")
         except (NetworkError, msgspec.MsgspecError, ValueError, RecursionError) as error:
             logger.info("node %s has not described its function %r: %s", worker.node_id, name, error)
         else:

@@ -11,7 +11,7 @@ from zmesh.config import NetworkConfig
 from zmesh.errors import UsageError
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.marking import Marks, checked_marks, is_unbound, marks_of
-from zmesh.functions.serving import MakeContext, Server
+from zmesh.functions.serving import SERVING, MakeContext, Server
 from zmesh.messaging.agent import Agent, Messenger
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.registry.health import HealthCheck
@@ -43,13 +43,15 @@ class Functions:
         self.node, self._context, self._network = node, context, network
         self.agent: Agent | None = None  # the caller, from the first call on
         self._catalog: Catalog | None = None
-        self._servers: dict[int, Server] = {}  # by agent
+        self._servers: dict[Server, Agent] = {}
 
     def caller(self) -> Agent:
-        messenger = self.node().messenger
+        """The agent that this task's calls come from."""
+        node, server = self.node(), SERVING.get()
         if self.agent is None:
-            self.agent = messenger.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
-        return self.agent
+            self.agent = node.messenger.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
+        own = None if server is None else self._servers.get(server)
+        return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
 
     @property
     def catalog(self) -> Catalog:
@@ -60,7 +62,7 @@ class Functions:
 
     def serve(
         self,
-        function: Callable[..., Any],
+        function: Any,
         name: str | None,
         concurrency: int | None,
         agent_id: int | None,
@@ -79,20 +81,21 @@ class Functions:
             marks.raises,
         )
         server = Server(function, marks, node.plane.runtime, self._context, self._network)
+        if server.name in ("", "<lambda>", "__call__"):
+            raise UsageError(f"{function!r:.100} has no name for its callers: write serve(function, name=...)")
         handlers = node.config.handler_concurrency + (marks.concurrency or 0)  # calls that wait count as handlers
-        handler: Any = server  # it takes the messages that a mailbox really has, not any ``AgentMessage``
         agent = node.messenger.register(
-            agent_id, [server.name], handler, server.metadata, health, 1, concurrency=handlers
+            agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
         )
         if server.places is not None:
             node.messenger.places.add(agent.agent_id, server.places)
-        self._servers = {each: known for each, known in self._servers.items() if each in node.plane.mailboxes}
-        self._servers[agent.agent_id] = server
+        self._servers = {each: own for each, own in self._servers.items() if own.agent_id in node.plane.mailboxes}
+        self._servers[server] = agent
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
 
     def close(self) -> None:
         """Forget the node, which has left. Threads end when their calls do."""
-        for server in self._servers.values():
+        for server in self._servers:
             server.threads.close()
         self.agent, self._catalog, self._servers = None, None, {}

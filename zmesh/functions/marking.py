@@ -50,7 +50,6 @@ def function(
             setattr(inner, MARK, marks)
         except AttributeError:  # a bound method or a built-in function takes no attributes
             inner = partial(inner)
-            inner.__name__, inner.__doc__ = getattr(target, "__name__", ""), target.__doc__
             setattr(inner, MARK, marks)
             return inner
         return target

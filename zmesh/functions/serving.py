@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, Callable
 from contextlib import aclosing
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ from zmesh.functions.marking import Marks
 from zmesh.functions.raising import expected_error
 from zmesh.functions.signatures import Signature
 from zmesh.functions.threads import Lane, Threads
-from zmesh.messaging.handlers import is_coroutine_function, is_resumable, is_streamed, resumable
+from zmesh.messaging.handlers import is_coroutine_function, is_resumable, resumable
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.places import Places
 from zmesh.messaging.routing import CONCURRENCY_KEY
@@ -31,6 +32,8 @@ logger = logging.getLogger("zmesh.handlers")
 THREADS: Final = 32  # of a plain function without ``concurrency``
 BROADCAST: Final = MessageType.BROADCAST
 _END: Final = object()
+# Within a function, while the mesh has a policy: its calls come from its own agent, and so have that agent's rights.
+SERVING: Final[ContextVar[Server | None]] = ContextVar("zmesh_serving", default=None)
 
 MakeContext = Callable[[ReceivedMessage, Threads], CallContext]
 
@@ -41,7 +44,7 @@ class Server:
     def __init__(
         self, function: Callable[..., Any], marks: Marks, runtime: NodeRuntime, context: MakeContext, network: object
     ) -> None:
-        self._function = function
+        self._function, self._access = function, runtime.access
         self._signature = signature = Signature(function, marks.name)
         self.name: str = signature.name
         self._raises, self._most_bytes, self._context = marks.raises, runtime.max_message_bytes, context
@@ -54,11 +57,12 @@ class Server:
             self.metadata[CONCURRENCY_KEY] = str(marks.concurrency)
         self.threads = Threads(runtime.loop, self.name, marks.concurrency or THREADS, network)
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
-        self._is_plain = not (is_coroutine_function(function) or _is_async_generator_function(function))
-        if is_resumable(function):
-            resumable(self)
+        self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
+        self._is_plain = not (is_coroutine_function(function) or self._yields_async)
+        self._is_direct = not (self._is_plain or marks.concurrency or signature.takes_context)
+        self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
-    async def __call__(self, message: ReceivedMessage) -> Any:
+    async def _handle(self, message: ReceivedMessage) -> Any:
         """Answer a call: with bytes, or with the items of a stream."""
         payload, signature = message.payload, self._signature
         if message.message_type is BROADCAST and message.group is None:
@@ -71,14 +75,13 @@ class Server:
         except BaseException:
             self._forgo(message)
             raise
+        if self._access.policy is not None:
+            SERVING.set(self)
         if signature.is_stream:
             items = self._items(message, arguments)
             return items if message._is_stream or is_json(payload) else await self._listed(items)
         try:
-            if self._is_plain or self.places is not None or signature.takes_context:
-                result = await self._run(message, arguments)
-            else:
-                result = await self._function(**arguments)
+            result = await (self._function(**arguments) if self._is_direct else self._run(message, arguments))
         except Exception as error:
             self._judge(error, message)
             raise
@@ -106,9 +109,7 @@ class Server:
         try:
             if not self._is_plain:
                 return await call()
-            result, error = await self.threads.run(call, place and place.shared())
-            if error is not None:
-                raise _as_failure(error)
+            result = _outcome(*await self.threads.run(call, None if place is None else place.shared()))
             return await result if hasattr(type(result), "__await__") else result
         except asyncio.CancelledError:
             if context is not None:
@@ -123,7 +124,7 @@ class Server:
         write, as_json, skipped = self._signature.write_result, is_json(message.payload), message.offset
         place = None if self.places is None else await _Place.taken(self.places, message)
         try:
-            async with aclosing(self._from_thread(call, place) if self._is_plain else call()) as items:
+            async with aclosing(call() if self._yields_async else self._source(call, place)) as items:
                 try:
                     async for item in items:
                         if skipped:
@@ -141,26 +142,27 @@ class Server:
             if place is not None:
                 place.leave()
 
-    async def _from_thread(self, call: Callable[[], Any], place: _Place | None) -> AsyncGenerator[Any]:
-        """The items of what a plain function returns. Its ``finally`` blocks run in its thread, too."""
-        lane, items = Lane(self.threads, place and place.shared()), None
+    async def _source(self, call: Callable[[], Any], place: _Place | None) -> AsyncGenerator[Any]:
+        """The items of any function but an async generator. Plain code runs in one thread, its ``finally`` too."""
+        lane = Lane(self.threads, None if place is None else place.shared())
+        items: Any = None
         try:
-            items, error = await lane.run(partial(_begin, call))
-            while error is None and isinstance(items, Iterator):
-                item, error = await lane.run(partial(next, items, _END))
-                if item is _END:
-                    return
-                if error is None:
+            items = _outcome(*await lane.run(call)) if self._is_plain else call()
+            if inspect.isawaitable(items):
+                items = await items
+            if isinstance(items, AsyncIterable):
+                async for item in items:
                     yield item
-            if error is not None:
-                raise _as_failure(error)
+                return
+            items = _outcome(*await lane.run(partial(iter, items)))
+            while (item := _outcome(*await lane.run(partial(next, items, _END)))) is not _END:
+                yield item
         finally:
             if inspect.isgenerator(items):
                 lane.run(partial(_close, items, self.name))
             lane.close()
-        async with aclosing(items):  # a plain decorator has returned an async generator
-            async for item in items:
-                yield item
+            if inspect.isasyncgen(items):
+                await items.aclose()
 
     async def _listed(self, items: AsyncGenerator[bytes]) -> bytes:
         """All items as one MessagePack array, for a caller that wants one answer."""
@@ -198,15 +200,6 @@ class _Place:
             self._places.leave()
 
 
-def _is_async_generator_function(function: Callable[..., Any]) -> bool:
-    return inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
-
-
-def _begin(call: Callable[[], Any]) -> Any:
-    items = call()
-    return items if is_streamed(items) else iter(items)
-
-
 def _close(items: Any, name: str) -> None:
     try:
         items.close()
@@ -214,10 +207,10 @@ def _close(items: Any, name: str) -> None:
         logger.exception("the generator %s raised while it was closed", name)
 
 
-def _as_failure(error: BaseException) -> BaseException:
-    """The error of a thread as one that fails the call alone: ``sys.exit`` in a thread does not end a program."""
+def _outcome(result: Any, error: BaseException | None) -> Any:
+    """Return what a thread has returned, or raise its error. ``sys.exit`` in a thread fails the call alone."""
+    if error is None:
+        return result
     if isinstance(error, Exception) and not isinstance(error, StopIteration | StopAsyncIteration):
-        return error
-    failure = RuntimeError(f"the function raised {error!r}")
-    failure.__cause__ = error
-    return failure
+        raise error
+    raise RuntimeError(f"the function raised {error!r}") from error

@@ -312,7 +312,8 @@ class Mailbox:
         if self._watched:
             self._watched.ended(message)
         self._release(batch, message)
-        self._starter.call_soon(self._start_backlog)
+        if self.backlog:
+            self._starter.call_soon(self._start_backlog)
 
     def _start_backlog(self) -> None:
         while self.backlog and not self._is_busy and not self.closed and self._handler is not None:

@@ -54,7 +54,7 @@ class _Line:
         self.is_due = False  # it is reviewed in the next turn of the loop
 
     def remove(self, waiter: _Waiter) -> None:
-        at = bisect_left(self.waiters, waiter.rank, key=lambda each: each.rank)
+        at = bisect_left(self.waiters, waiter)
         if at < len(self.waiters) and self.waiters[at] is waiter:
             del self.waiters[at]
 
@@ -98,6 +98,7 @@ class Turns:
         self._runtime, self._registry, self._router = plane.runtime, registry, router
         self._lines: dict[tuple[int, str], _Line] = {}
         self._asks: dict[_Key, _Ask] = {}
+        self._has_left = False
         self._numbers = count()
         self._rotation = count()  # so that idle agents get requests in turn
         plane.dispatcher.register_note(TurnNote, self._take_turn)
@@ -115,7 +116,7 @@ class Turns:
         if line is None:
             line = self._lines[from_agent, to.name] = _Line(from_agent, to.name, clock())
         waiter = _Waiter((-int(priority), next(self._numbers)), clock(), tuple(excluding), runtime.loop.create_future())
-        insort(line.waiters, waiter, key=lambda each: each.rank)
+        insort(line.waiters, waiter)
         self._review_soon(line)
         timer: asyncio.TimerHandle | None = None
         is_patient, inherited = IS_PATIENT.get(), DEADLINE.get()
@@ -155,7 +156,8 @@ class Turns:
             self._tell(destination, WantTurns(destination.agent_id, from_agent, 0, 0, 1))
 
     def fail(self, error: NetworkError, from_agent: int | None = None) -> None:
-        """End the waiting requests of an agent that is closed, or those of all."""
+        """End the waiting requests of an agent that is closed, or those of all because the node leaves."""
+        self._has_left |= from_agent is None
         for line in self._lines.values():
             if from_agent in (None, line.from_agent):
                 _fail(line.waiters, error)
@@ -241,7 +243,8 @@ class Turns:
             self._tell(destination, note)
 
     def _tell(self, destination: Destination, note: WantTurns) -> None:
-        if self._registry.is_there(destination.agent_id, destination.node_id, destination.incarnation):
+        is_there = self._registry.is_there(destination.agent_id, destination.node_id, destination.incarnation)
+        if is_there and not self._has_left:
             outbox = self._router.outbox_to(destination)
             if outbox.closed is None:
                 outbox.tell(note)
