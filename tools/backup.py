@@ -84,8 +84,9 @@ def _cautions(restored: RestoredMachine) -> Iterator[str]:
     yield "durable messages that were handled since may be handled again, and those that were stored since are lost"
     if restored.shares_strong_store:
         yield (
-            "a node whose strong store is behind gets a new copy from the other voters. If they are lost too, the "
-            "store goes on from the backup and repeats fencing tokens: 'zmesh state restore --strong' avoids that"
+            "a strong store that is behind gets a new copy from the other voters; 'zmesh doctor' says if it cannot. If "
+            "no later copy is left, it goes on from the backup and repeats fencing tokens: 'zmesh state restore "
+            "--strong' avoids that"
         )
     if not restored.is_alone:
         yield "nodes that have signed later entries of the audit log report it as cut off: see 'zmesh audit accept'"

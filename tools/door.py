@@ -67,6 +67,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     return cli.main(words)
 
 
+NO_NODE_NEEDED: Final = ([], ["completion"], ["backup"], ["restore"])  # a blocked or older node must not hinder them
 ELSEWHERE: Final = -1  # instead of an exit code: no running node can execute this command
 
 
@@ -79,7 +80,7 @@ def _asked(words: list[str]) -> int:
         from zmesh.tools.options import Parser
 
         Parser(prog="zmesh").parse_args(words)
-    if not {"-h", "--help", "--version"}.isdisjoint(words) or words[:1] in ([], ["completion"]):
+    if not {"-h", "--help", "--version"}.isdisjoint(words) or words[:1] in NO_NODE_NEEDED:
         return ELSEWHERE
     with contextlib.ExitStack() as stack:
         answers = _first_to_greet((_connect(path, stack) for path in _doors(words)), _patience_s(words))

@@ -78,7 +78,7 @@ class Witness:
         self._questions = Questions(self._runtime, plane.dispatcher, CheckpointReport)
         self._signed: SignedLogs | None = None
         self._signed_at: dict[str, float] = {}
-        self._signing = asyncio.Lock()
+        self._signing, self._loading = asyncio.Lock(), asyncio.Lock()
         plane.dispatcher.register_note(AskCountersignature, self._asked_to_sign)
         plane.dispatcher.register_note(AskCheckpoints, self._asked)
 
@@ -273,10 +273,10 @@ class Witness:
         return [proof]
 
     async def _load(self, files: AuditFiles) -> SignedLogs:
-        if self._signed is None:
-            identity = self._credentials.identity
-            found = await in_thread(_read_signed, files, identity.mesh_id, identity.authority_public)
-            self._signed = self._signed or found  # another task may have been quicker
+        identity = self._credentials.identity
+        async with self._loading:
+            if self._signed is None:
+                self._signed = await in_thread(_read_signed, files, identity.mesh_id, identity.authority_public)
         return self._signed
 
 

@@ -67,7 +67,7 @@ class SignedBeginning(Struct, frozen=True):
         )
 
 
-def check_reason(reason: str) -> str:
+def check_reason(reason: object) -> str:
     """Raises ``UsageError``."""
     if not isinstance(reason, str) or not reason.strip() or len(reason) > MAX_REASON or not reason.isprintable():
         raise UsageError(f"say in one line of up to {MAX_REASON} characters why the log may begin anew")

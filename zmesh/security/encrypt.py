@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
-from typing import Final
 
 from msgspec import Struct
 
@@ -27,15 +25,14 @@ from zmesh.storage.encryption import (
     MARK,
     VERSION,
     check_driver,
+    check_mark,
+    encrypted_line,
     find_key,
     is_plain,
     key_file,
     read_key,
 )
 from zmesh.storage.files import connect
-
-MAX_HEADER_BYTES: Final = 1024
-_BASE64_LINE: Final = re.compile(rb"[A-Za-z0-9+/]{100,}=*\n")
 
 
 class EncryptedFiles(Struct, frozen=True):
@@ -58,7 +55,7 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
     file = key_file(directory)
     if key is None and file != directory / KEY:
         raise UsageError(f"there is no key in {file} ({KEY_VARIABLE}): make one with `openssl rand -hex {KEY_BYTES}`")
-    line = _encrypted_line(directory)
+    line = encrypted_line(directory)
     if key is not None and line and not LineBox(key).open([line])[0] and not (directory / MARK).exists():
         raise KeystoreError(f"the files in {directory} are encrypted with another key than that of {file}: restore it")
     if key is None and (line or (directory / MARK).exists()):
@@ -88,21 +85,9 @@ def check_key(directory: Path) -> None:
     try:
         if find_key(directory / DIRECTORY) is not None:
             check_driver()
-        elif _encrypted_line(directory):  # a node would take its journals for damaged, and begin plain ones
-            raise KeystoreError(
-                f"the files in {directory} are encrypted, and {MARK} is gone there: 'zmesh encrypt' writes it again"
-            )
+        check_mark(directory)
     except JournalError as error:
         raise KeystoreError(str(error)) from None
-
-
-def _encrypted_line(directory: Path) -> bytes:
-    """The first line of the audit log, if it is encrypted. Journals are not opened: that would end their locks."""
-    for path in AuditFiles(directory).segments()[-1:]:
-        with suppress(OSError), path.open("rb") as file:
-            line = file.readline(MAX_HEADER_BYTES)
-            return line.strip() if _BASE64_LINE.fullmatch(line) else b""
-    return b""
 
 
 def _plain_files(directory: Path) -> Iterator[Path]:

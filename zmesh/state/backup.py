@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
+import tempfile
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from zmesh.core.strong import KeyValueStore
 from zmesh.errors import JournalError
 from zmesh.security.audit import AuditEvent, note_on_files
 from zmesh.state.strong.disk import load_store
-from zmesh.storage.encryption import KEY_VARIABLE, find_key, looks_encrypted
+from zmesh.storage.encryption import KEY_VARIABLE, encrypt_file, find_key, is_plain, looks_encrypted
 from zmesh.storage.files import (
     PAGE_BYTES,
     JournalLoss,
@@ -132,7 +133,7 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
             raise Unreadable(f"it holds {schema.name}")
         _check_not_in_use(path)
         with written_atomically(path) as new:
-            shutil.copyfile(copy, new)
+            _copy_file(copy, new)
             with closing(connect(new)) as connection:
                 _renew(connection, schema)
             replaced = set_aside(path, "replaced")
@@ -144,6 +145,16 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
         raise JournalError(f"the copy {copy} cannot be restored ({error}): take another one") from error
     except OSError as error:
         raise JournalError(f"{copy} cannot be restored ({error.strerror}): check {error.filename}") from error
+
+
+def _copy_file(copy: Path, new: Path) -> None:
+    """Among encrypted files there is never a plain one, not even for a moment."""
+    key = find_key(new)
+    if key is None or not is_plain(copy):
+        shutil.copyfile(copy, new)
+        return
+    with tempfile.TemporaryDirectory() as directory:  # SQLite writes to the file that it reads
+        encrypt_file(Path(shutil.copyfile(copy, Path(directory, "copy"))), new, key, PAGE_BYTES)
 
 
 def _kind_of(copy: Path, path: Path) -> Schema:

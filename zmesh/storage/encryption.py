@@ -12,9 +12,11 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import sqlite3
 import zlib
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
@@ -36,6 +38,7 @@ VERSION: Final = 1
 KEY_BYTES: Final = 32
 LEVELS: Final = 4  # directories above a file: HOME/MESH/nodes/NAME/state.sqlite
 PLAIN_HEADER: Final = b"SQLite format 3\0"
+MAX_HEADER_BYTES: Final = 1024  # of an audit log
 BYTE_VALUES: Final = 256
 INSTALL: Final = 'pip install "zmesh-agents[encryption]"'
 
@@ -94,6 +97,23 @@ def _checked_key(directory: Path, marked: bytes) -> StorageKey:
             f"{key.key_id}, and they need {key_id}): put the right one there"
         )
     return key
+
+
+def check_mark(directory: Path) -> None:
+    """Raise ``JournalError`` if a mesh's files are encrypted and their mark is lost: they would seem damaged."""
+    if not (directory / MARK).exists() and encrypted_line(directory):
+        raise JournalError(
+            f"the files in {directory} are encrypted, and {MARK} is gone there: 'zmesh encrypt' writes it again"
+        )
+
+
+def encrypted_line(directory: Path) -> bytes:
+    """The first line of a mesh's audit log, if it is encrypted. To open a journal instead would end its lock."""
+    for path in sorted(directory.glob("audit/*.jsonl"))[-1:]:
+        with suppress(OSError), path.open("rb") as file:
+            line = file.readline(MAX_HEADER_BYTES)
+            return line.strip() if re.fullmatch(rb"[A-Za-z0-9+/]{100,}=*\n", line) else b""
+    return b""
 
 
 def key_file(directory: Path) -> Path:

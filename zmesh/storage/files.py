@@ -19,7 +19,7 @@ from zlib import crc32
 from msgspec import Struct
 
 from zmesh.errors import JournalError
-from zmesh.storage.encryption import connect_encrypted, encrypt_file, find_key, is_plain
+from zmesh.storage.encryption import check_mark, connect_encrypted, encrypt_file, find_key, is_plain
 from zmesh.storage.reserve import LEAST_BYTES, reserve_of
 
 # -- kinds of files ----------------------------------------------------------------------------------------------------
@@ -208,6 +208,7 @@ def _open_or_replace(path: Path, schema: Schema) -> OpenedFile:
     try:
         opened = _try_open(path, schema)
     except Unreadable as error:
+        check_mark(path.absolute().parent.parent.parent)
         moved, reason = set_aside(path), str(error)
         _make(path, schema)
         opened = _try_open(path, schema)

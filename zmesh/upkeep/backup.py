@@ -71,13 +71,7 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
     try:
         with _alone(directory), tempfile.TemporaryDirectory(prefix=COPY_PREFIX, dir=target.parent) as name:
             new = Path(name, "backup")
-            for left in reversed(range(ATTEMPTS)):
-                try:
-                    count = _write(keystore, directory, new, key, timeout_s)
-                    break
-                except (_Disturbed, NoFileService) as error:
-                    if not left:
-                        raise JournalError(f"no backup was made: {error}") from None
+            count = _write_patiently(keystore, directory, new, key, timeout_s)
             _verify(new, target, key)
             _publish(new, target)
             status = target.stat()
@@ -127,6 +121,16 @@ def _stored_files(directory: Path) -> list[Path]:
                 yield path
 
     return [path for path in below(directory, 1) if path.resolve() != key]
+
+
+def _write_patiently(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:
+    for _ in range(ATTEMPTS - 1):
+        with suppress(_Disturbed, NoFileService):
+            return _write(keystore, directory, new, key, timeout_s)
+    try:
+        return _write(keystore, directory, new, key, timeout_s)
+    except (_Disturbed, NoFileService) as error:
+        raise JournalError(f"no backup was made: {error}") from None
 
 
 def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:

@@ -110,6 +110,7 @@ def _key_for(header: BackupHeader, source: Path, key_path: Path | None) -> Stora
             f"the backup {source} is encrypted, and its key is not in it: name a copy of the machine's {KEY} with "
             f"--key FILE, or with {KEY_VARIABLE}"
         )
+    key = None
     for path in paths:  # nodes read the variable, so it must be right too
         key = read_key_file(path)
         if key is None:
