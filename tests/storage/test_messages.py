@@ -354,6 +354,21 @@ def test_over_the_limit_the_oldest_dead_letters_go_and_are_counted(tmp_path: Pat
     assert dropped(tmp_path / "j", 5) == ([4, 5, 6, 7, 8], {"dead_letter_dropped": 3})
 
 
+def test_refused_messages_push_out_no_other_dead_letters(tmp_path: Path) -> None:
+    listed = Told()
+    with opened(tmp_path / "j") as journal:
+        inbox = InboxTable(journal, max_dead_letters=4)
+        run = incoming(1, 8)
+        inbox.store([run])
+        bury(inbox, run, 1, 2)
+        inbox.delete([], new_dead_letters=[NewDeadLetter(run.row, 3, FailedAttempts("refused", 0, 0), more=4)])
+        inbox.dead_letters(listed)
+        settle(journal)
+        assert journal.losses == {"dead_letter_dropped": 3}
+        assert [(each.first, each.last) for each in inbox.load_now()] == [(8, 8)]
+    assert [letter.letter for letter in listed.values[0]] == [1, 2, 3, 4]
+
+
 def test_without_the_limit_none_goes(tmp_path: Path) -> None:
     assert dropped(tmp_path / "j", 1000) == ([1, 2, 3, 4, 5, 6, 7, 8], {})
 

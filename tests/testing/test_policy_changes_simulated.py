@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from tests.integration.meshes import node_of
 from tests.testing.meshes import simulated
-from zmesh import Capability, MessageRefused, Refused
+from zmesh import Capability, MessageRefused, NodeStatus, Refused
 from zmesh.security import Refusal
 
 HUB = b'[hubs]\nnodes = ["hub"]\nmay.do = "everything"\n'
@@ -115,7 +116,8 @@ class Echo:
         return b"here"
 
 
-@pytest.mark.parametrize("slip", [HUB, pytest.param(phone_may('may.read = ["other"]'), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("slip", [HUB, phone_may('may.read = ["other"]')], ids=["no rights", "some rights"])
+@pytest.mark.slow
 @simulated
 async def test_undoing_a_policy_brings_back_all_that_it_ended(mesh, slip):
     hub, phone = await pair(mesh)
@@ -169,6 +171,55 @@ async def test_undoing_a_policy_brings_back_all_that_it_ended(mesh, slip):
     assert (await echoes.request("a", b"")).payload == b"here"
     async with phone.coordinator.lock("door"):
         assert all(task.cancel() for task in waiting)
+
+
+@pytest.mark.slow
+@simulated
+async def test_undoing_a_policy_also_reaches_what_began_while_it_was_in_force(mesh):
+    hub, phone = await pair(mesh)
+    heard, runs = [], []
+
+    async def run():
+        runs.append(mesh.now)
+
+    agent = await phone.register_agent(7, handler=lambda message: heard.append(message.payload))
+    await agent.join_group("news", last_values=True)
+    await agent.join_group("weather.>")
+    await phone.coordinator.every(1.0, run, name="tick", ttl_s=3.0)
+    await hub.coordinator.keyed("echo", Echo)
+    echoes = await phone.coordinator.keyed("echo")
+    await echoes.request("a", b"")
+    late = await mesh.node("late")
+    await late.leave_network()
+    slip = HUB.replace(b'["hub"]', b'["hub", "late"]')
+    await hub.apply_policy(slip)
+    late = await mesh.node("late")
+    late.retain("news")
+    speaker = await late.register_agent()
+    await speaker.publish("news", b"retained")
+    await speaker.publish("weather.today", b"missed")
+    with pytest.raises(Refused):
+        await echoes.request("a", b"")
+    await asyncio.sleep(8.0)
+    runs.clear()
+    await hub.apply_policy(slip + OPEN.removeprefix(HUB))
+    await asyncio.sleep(2.0)
+    await speaker.publish("news", b"news")
+    await speaker.publish("weather.today", b"weather")
+    await soon(lambda: runs and {b"news", b"weather"} <= set(heard), 10.0)
+    assert b"retained" in heard
+    assert (await echoes.request("a", b"")).payload == b"here"
+
+
+@simulated
+async def test_a_node_that_lets_nothing_in_is_in_maintenance_until_its_audit_log_works(mesh):
+    hub, phone = await pair(mesh, b'when-audit-fails = "refuse"\n' + OPEN)
+    node_of(phone).access.note_audit(is_written=False)
+    await soon(lambda: hub.registry.nodes(NodeStatus.MAINTENANCE))
+    phone.set_maintenance(False)
+    assert phone.registry.nodes(NodeStatus.MAINTENANCE)
+    node_of(phone).access.note_audit(is_written=True)
+    await soon(lambda: not hub.registry.nodes(NodeStatus.MAINTENANCE))
 
 
 # -- durable messages --------------------------------------------------------------------------------------------------

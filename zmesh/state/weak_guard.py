@@ -130,7 +130,8 @@ class WeakGuard:
             return message
         if self._clock() < self._former.get(node_id, 0.0):
             return message
-        if not self.may_have(node_id) or isinstance(message, ReplicaTransfer):
+        # A node that lets nothing in for now must not take that for a refusal, which would remove the writes.
+        if not self.may_have(node_id) or isinstance(message, ReplicaTransfer) or self._access.is_suspended:
             return None
         return self._own_part(node_id, message)
 

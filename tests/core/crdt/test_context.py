@@ -20,6 +20,11 @@ def context_of(dots: list[Dot]) -> Context:
     return context
 
 
+@given(SETS, SETS)
+def test_without_some_dots_it_is_the_context_of_the_others(dots: list[Dot], holes: list[Dot]) -> None:
+    assert context_of(dots).without(holes) == context_of([dot for dot in dots if dot not in holes])
+
+
 @given(SETS)
 def test_it_covers_what_was_added_in_one_form_alone(dots: list[Dot]) -> None:
     context = context_of(dots)
