@@ -23,6 +23,7 @@ from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Incomplete, Report
 from zmesh.tools.options import SWITCH, Argument, ClientChoice, Reports, disk_command, keystore_of, network_command
 from zmesh.tools.output import clock_time
+from zmesh.tools.reach import gathered
 
 if TYPE_CHECKING:
     from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore
@@ -40,14 +41,7 @@ NOT_NOTED: Final = {
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "machines", "tokens", "top", "why"),
 }
-SHOWN: Final = (
-    "node",
-    "file",
-    "to",
-    "letters",
-    "name",
-    "roles",
-)  # arguments without secrets; all switches are shown too
+SHOWN: Final = ("node", "file", "to", "letters", "name")  # arguments without secrets; all switches are shown too
 SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
 
 
@@ -247,8 +241,10 @@ async def search(
     for report in told_once(entry_report(entry, machine) for entry, machine in entries):
         yield report
     for machine, each in machines:
-        if each.trouble:
+        if each.trouble and each.unreached is None:
             yield Report("", [f"! {machine}: {each.trouble}"], beside_output=True, is_for_logs=True)
+    for report in gathered(zmesh.security.Reach((), tuple(filter(None, (each.unreached for each in found))))):
+        yield report
 
 
 @disk_command("audit follow", "print entries as they are written, until interrupted", WORDS, REFUSED, is_endless=True)

@@ -16,7 +16,7 @@ from zmesh.model import (
     now_ms,
 )
 from zmesh.tools.commands import CommandContext, in_rows, is_unheard
-from zmesh.tools.console import Report
+from zmesh.tools.console import Incomplete, Report
 from zmesh.tools.door_socket import silent_node
 from zmesh.tools.options import (
     SWITCH,
@@ -152,8 +152,8 @@ async def drain(context: CommandContext, node: str | None = None, end: bool = Fa
     timeout_s = max(DRAIN_TIMEOUT_S, context.timeout_s)
     left = await context.network.drain(timeout_s, node_id=node)
     counts: dict[str, int] = msgspec.to_builtins(left)
-    line = "drained: nothing is left to do"
-    if left:
-        rest = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
-        line = f"in maintenance; still here after {timeout_s:g} s: {rest}"
+    rest = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
+    line = f"in maintenance; still here after {timeout_s:g} s: {rest}" if left else "drained: nothing is left to do"
     yield Report("drained", [line], {"node": node, "drained": not left, **counts})
+    if left:
+        raise Incomplete(f"{node} is not drained yet: run this again, or give a longer --timeout")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
 from zmesh.tools.options import SWITCH, Argument, ClientChoice, Reports, disk_command, keystore_of, network_command
 from zmesh.tools.output import clock_time, table
+from zmesh.tools.reach import told
 
 if TYPE_CHECKING:
     from zmesh.security import PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Refusal
@@ -70,14 +71,16 @@ def check(choice: ClientChoice, file: Path) -> list[Report]:
 )
 async def apply(context: CommandContext, file: Path, observed: bool = False) -> Reports:
     if not observed:
-        yield await put_in_force(context, await asyncio.to_thread(read_file, file), str(file), "in force")
+        for report in await put_in_force(context, await asyncio.to_thread(read_file, file), str(file), "in force"):
+            yield report
         return
     if file.name != POLICY.name:
         raise UsageError("give a file or --observed, not both")
     await context.until_settled()
     if not (text := (await context.network.policy_status()).observed_text):
         raise UsageError(NONE_OBSERVED)
-    yield await put_in_force(context, text.encode(), "the observed policy", "in force")
+    for report in await put_in_force(context, text.encode(), "the observed policy", "in force"):
+        yield report
 
 
 @network_command(
@@ -92,14 +95,16 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
         raise UsageError("give a file or --stop, not both")
     if file is not None:
         text = await asyncio.to_thread(read_file, file)
-        yield await put_in_force(context, text, str(file), "observed", observe=True)
+        for report in await put_in_force(context, text, str(file), "observed", observe=True):
+            yield report
         return
     await context.until_settled()
     status = await context.network.policy_status()
     if stop and not status.observed_text:
         yield Report("policy_status", [NONE_OBSERVED], _fields(status))
     elif stop:
-        yield await put_in_force(context, b"", "", "observed no longer", observe=True)
+        for report in await put_in_force(context, b"", "", "observed no longer", observe=True):
+            yield report
     else:
         for report in _refusals(status):
             yield report
@@ -141,29 +146,27 @@ def _who_did_what(refusal: Refusal) -> str:
 
 @network_command("policy remove", "allow everything again")
 async def remove(context: CommandContext) -> Reports:
-    yield await put_in_force(context, b"", "", "gone")
+    for report in await put_in_force(context, b"", "", "gone"):
+        yield report
 
 
-async def put_in_force(context: CommandContext, text: bytes, name: str, what: str, *, observe: bool = False) -> Report:
-    """Apply a policy to all nodes. Raises ``NetworkError`` if some do not have it in time."""
+async def put_in_force(
+    context: CommandContext, text: bytes, name: str, what: str, *, observe: bool = False
+) -> Iterator[Report]:
+    """Apply a policy to all nodes. Its reports end with ``Incomplete`` if some do not have it in time."""
     await context.until_settled()
     before = await context.network.policy_status()
     try:
         status = await context.network.apply_policy(text, observe=observe, timeout_s=context.timeout_s)
     except zmesh.security.PolicyError as error:
         raise zmesh.security.PolicyError(name, error.problems) from None
-    if status.missing:
-        raise NetworkError(
-            f"the policy is signed, and spreads; it is not in force yet on {', '.join(status.missing)}, which did not "
-            f"say so within {context.timeout_s:g} s ('zmesh policy show' looks again)"
-        )
     now = status.observed_text if observe else _in_force(status)
     if bool(now) != bool(text) or not text.decode("utf-8-sig").startswith(now):
         raise NetworkError(
             "another machine has changed the policy meanwhile: look at 'zmesh policy history', and try again"
         )
-    enforcing = [node.node_id for node in status.nodes if node.enforces]
-    lines = [f"{what} on {', '.join(enforcing)}", *_unenforced(status)]
+    enforcing = [node.node_id for node in status.nodes if node.enforces and node.node_id not in status.missing]
+    lines = [f"{what} on {', '.join(enforcing) or 'no node yet'}", *_unenforced(status)]
     changes = await _changes(_in_force(before).encode(), text) if text and _in_force(before) else []
     lines += [f"  {change}" for change in changes[:SHOWN_CHANGES]]
     if len(changes) > SHOWN_CHANGES:
@@ -172,9 +175,8 @@ async def put_in_force(context: CommandContext, text: bytes, name: str, what: st
         lines.append("the policy in force stays" + ("; 'zmesh policy apply --observed' replaces it" if text else ""))
     elif before.observed_text and not observe and before.observed_text != status.text:
         lines.append("the policy that was observed is observed no longer")
-    if away := context.unreachable():
-        lines.append(f"{', '.join(away)} cannot be reached now: it spreads there when they are back")
-    return Report("policy_applied", lines, {**_fields(status), "changes": changes})
+    report = Report("policy_applied", lines, {**_fields(status), "changes": changes})
+    return told(report, status.reach, status.warnings, says_where=True)
 
 
 def _in_force(status: PolicyStatus) -> str:
@@ -187,7 +189,8 @@ def _unenforced(status: PolicyStatus) -> list[str]:
 
 
 def _fields(status: PolicyStatus) -> dict[str, object]:
-    return {**msgspec.to_builtins(status), "missing": status.missing}
+    fields = {name: value for name, value in msgspec.to_builtins(status).items() if name not in ("reach", "warnings")}
+    return {**fields, "missing": status.missing}
 
 
 @network_command(
@@ -321,7 +324,8 @@ async def undo(context: CommandContext, version: str | None) -> Reports:
     if not text:
         raise UsageError("there is no such earlier policy to go back to: 'zmesh policy remove' allows everything")
     name = version_of(text)
-    yield await put_in_force(context, text, f"version {name}", f"version {name} is in force")
+    for report in await put_in_force(context, text, f"version {name}", f"version {name} is in force"):
+        yield report
 
 
 # -- questions ---------------------------------------------------------------------------------------------------------

@@ -17,9 +17,12 @@ if TYPE_CHECKING:
 UNREACHED = "unreached"  # the event, and the field, in JSON
 
 
-def told(report: Report, reach: Reach, warnings: Sequence[str] = ()) -> Iterator[Report]:
-    """The report of a decision, with the nodes that have it. Raises ``Incomplete`` after that if others do not."""
-    where = [f"confirmed by {zmesh.security.some_of(reach.reached)}"] if reach.reached else []
+def told(report: Report, reach: Reach, warnings: Sequence[str] = (), *, says_where: bool = False) -> Iterator[Report]:
+    """The report of a decision, with the nodes that have it. Raises ``Incomplete`` after that if others do not.
+
+    ``says_where`` means that its lines name those nodes already.
+    """
+    where = [f"confirmed by {zmesh.security.some_of(reach.reached)}"] if reach.reached and not says_where else []
     fields = {**report.fields, **msgspec.to_builtins(reach), "warnings": list(warnings)}
     yield replace(report, lines=[*report.lines[:1], *where, *report.lines[1:]], fields=fields)
     yield from warned(warnings)
@@ -37,4 +40,4 @@ def gathered(reach: Reach) -> Iterator[Report]:
 
 def warned(warnings: Sequence[str]) -> list[Report]:
     """Warnings for standard error."""
-    return [Report("", [f"! {each}" for each in warnings], beside_output=True, is_for_logs=True)] if warnings else []
+    return [Report("", list(warnings), beside_output=True, is_for_logs=True)] if warnings else []

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import zmesh.security
-from zmesh.config import NetworkConfig, nearest
-from zmesh.errors import ConfigurationError
+from zmesh.config import NetworkConfig
+from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.model import now_ms
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
@@ -22,6 +22,7 @@ from zmesh.tools.options import (
     seconds,
 )
 from zmesh.tools.output import clock_time, table
+from zmesh.tools.reach import warned
 
 if TYPE_CHECKING:
     from zmesh.security import Token, Tokens
@@ -45,7 +46,8 @@ def _make(
     may: Sequence[str] = (),
 ) -> list[Report]:
     tokens = _tokens(config)
-    warnings = _unknown_roles(config, role)
+    keystore = keystore_of(config)
+    warnings = warned(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
     text, token = tokens.make(name, now_ms(), valid, role, may)
     lines = [f"the token {token.name!r} is good until {clock_time(token.expires_ms)}, and is not shown again"]
     if role and not keystore_of(config).policy():
@@ -61,23 +63,6 @@ def _make(
         Report("", lines, beside_output=True),
         *warnings,
     ]
-
-
-def _unknown_roles(config: NetworkConfig, roles: Sequence[str]) -> list[Report]:
-    """Warn of roles that the policy does not name. They are no error, because a later policy may name them."""
-    if not roles or not (text := keystore_of(config).policy()):
-        return []
-    try:
-        parties = zmesh.security.read_policy(text, is_signed=True).parties.values()
-    except zmesh.security.PolicyError:  # written for a later version
-        return []
-    known = {role for party in parties for role in party.roles}
-    lines = [
-        f"the policy gives no rights to the role {role!r}{nearest(role, known) if known else ', or to any other'}"
-        for role in dict.fromkeys(roles)
-        if role not in known
-    ]
-    return [Report("", lines, beside_output=True, is_for_logs=True)] if lines else []
 
 
 @network_command(
@@ -127,8 +112,13 @@ def revoke_on_disk(choice: ClientChoice, name: str) -> list[Report]:
 
 
 def _revoke(config: NetworkConfig, name: str) -> list[Report]:
-    _tokens(config).revoke(name, now_ms())
-    return [Report("token_revoked", [f"the token {name!r} is refused from now on"], {"name": name})]
+    tokens = _tokens(config)
+    try:
+        tokens.revoke(name, now_ms())
+    except KeystoreError as error:
+        raise KeystoreError(f"the token {name!r} was not revoked: {error}") from None
+    line = f"the token {name!r} is refused from now on; only the gateways of this machine have ever accepted it"
+    return [Report("token_revoked", [line], {"name": name})]
 
 
 @network_command(

@@ -139,7 +139,9 @@ class Node:
             self._planes.incident_counts,
             is_client=config.client,
         )
-        self.audit_search = AuditSearch(self.plane, self.registry, credentials.audit, self._link_to)
+        self.audit_search = AuditSearch(
+            self.plane, self.registry, credentials.audit, self._link_to, lambda: self.reach.expected()
+        )
         self._addresses: Sequence[str] = ()  # given to ``start``
         self.startup_peers = StartupPeers(
             self.registry,
@@ -367,7 +369,12 @@ class Node:
 
         order = await in_thread(act)
         self.control.refresh_rulings()
-        return await self.policy.wait_until_everywhere(order.number, timeout_s)
+        status, reach = await asyncio.gather(
+            self.policy.wait_until_everywhere(order.number, timeout_s), self.reach.wait(timeout_s)
+        )
+        # A node can have a policy, and fail to read it.
+        reach = reach.without(status.missing, "refused", "has not put it in force: 'zmesh doctor' says why")
+        return replace(status, reach=reach, warnings=await self.inventory.warnings() if text else ())
 
     def problems(self) -> list[Incident]:
         """See ``AgentNetwork.problems``."""

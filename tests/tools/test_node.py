@@ -61,7 +61,12 @@ from zmesh.tools.offers import Offer, echo_offer, load_offers
         ("say hello", "say", {"words": (None, "hello")}),
         ("say lab is what I say", "say", {"words": (None, "lab is what I say")}),
         ("say #lab  hello all", "say", {"words": ("lab", "hello all")}),
-        ("invite", "invite", {}),
+        (
+            "invite --role guest",
+            "invite",
+            {"valid": 3600, "machines": 1, "role": ["guest"], "is_list": False}
+            | dict.fromkeys(("address", "name", "withdraw")),
+        ),
         ("maintenance on", "maintenance", {"is_on": True}),
         ("maintenance  off ", "maintenance", {"is_on": False}),
         ("drain", "drain", {}),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import count
 from typing import Final
 
@@ -20,7 +20,9 @@ from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal, machine_of
 from zmesh.security.audit import AuditEntry, AuditFiles, AuditFindings, AuditQuery, decode_entry, encode_json
+from zmesh.security.inventory import Machine
 from zmesh.security.policy.rules import Act
+from zmesh.security.reach import Cause, Unreached
 from zmesh.wire.data import MAX_DETAIL_CHARS, AskAudit, AuditReport
 from zmesh.wire.limits import INLINE_BYTES
 
@@ -31,6 +33,8 @@ HEADER_BYTES: Final = 5  # for each entry in a report
 MORE: Final = "it has older entries, too: --until finds them"
 AWAY: Final = "it is disconnected, and its log was not searched"
 EARLIER: Final = "it runs an earlier version of zmesh, which does not send its entries"
+SILENT: Final = "it did not answer"
+_CAUSES: Final[dict[str, Cause]] = {AWAY: "off", EARLIER: "earlier_version"}
 
 
 class _Answer:
@@ -45,9 +49,15 @@ class AuditSearch:
     """Searches audit logs, for this node and for others. Used on the event loop's thread."""
 
     def __init__(
-        self, plane: DataPlane, registry: Registry, files: AuditFiles | None, link_to: Callable[[str], Link]
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        files: AuditFiles | None,
+        link_to: Callable[[str], Link],
+        expected: Callable[[], Awaitable[list[Machine]]],
     ) -> None:
-        """``files`` is the log of this machine, if there is one."""
+        """``files`` is the log of this machine, if there is one. ``expected`` returns the other machines."""
+        self._expected = expected
         self._runtime, self._registry, self._files, self._link_to = plane.runtime, registry, files, link_to
         self._tickets = count(1)
         self._answers: dict[tuple[str, int], _Answer] = {}  # by the node that was asked, and the ticket
@@ -70,7 +80,8 @@ class AuditSearch:
         for at, each in enumerate(found):
             found[at] = replace(each, entries=tuple(entry for entry in each.entries if entry not in seen))
             seen.update(each.entries)
-        return found
+        off = {each.name for each in await self._expected() if machines.keys().isdisjoint((each.name, each.home))}
+        return [*found, *(AuditFindings(name, (), AWAY, Unreached(name, "off", AWAY)) for name in sorted(off))]
 
     async def _findings(self, node_id: str, query: AuditQuery, timeout_s: float) -> AuditFindings:
         entries: Sequence[bytes] = ()
@@ -82,7 +93,9 @@ class AuditSearch:
             entries, trouble = await self._ask(node_id, query, timeout_s)
         else:
             trouble = EARLIER
-        return AuditFindings(node_id, tuple(_decoded(entries))[::-1], trouble)
+        cause = _CAUSES.get(trouble, "silent" if trouble.startswith(SILENT) else "refused")
+        unreached = Unreached(node_id, cause, trouble) if trouble not in ("", MORE) else None
+        return AuditFindings(node_id, tuple(_decoded(entries))[::-1], trouble, unreached)
 
     async def _ask(self, node_id: str, query: AuditQuery, timeout_s: float) -> tuple[Sequence[bytes], str]:
         key = node_id, next(self._tickets)
@@ -94,7 +107,7 @@ class AuditSearch:
                 link.append_note(AskAudit(key[1], query.words, query.since_ms, query.until_ms, query.refused))
                 return answer.entries, await answer.trouble
         except TimeoutError:
-            return answer.entries, f"it did not answer within {timeout_s:g} s"
+            return answer.entries, f"{SILENT} within {timeout_s:g} s"
         except NetworkError as error:
             return answer.entries, str(error)
         finally:

@@ -131,6 +131,7 @@ class Auditor:
     async def close(self) -> None:
         """Write the last entries, and close the log."""
         if self._log is not None:
+            await self._look_at_rulings()  # the next start takes those of the last seconds for old ones
             self.summarize()
             self._summarize_doors(is_last=True)
             self.note(AuditEvent.NODE_STOPPED, self._runtime.node_id)

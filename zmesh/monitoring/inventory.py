@@ -27,7 +27,7 @@ from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import explain_refusal, machine_of
 from zmesh.security.administration import holders
-from zmesh.security.inventory import FOUNDER, Inventory, InventoryListing
+from zmesh.security.inventory import FOUNDER, Inventory, InventoryListing, warnings_about
 from zmesh.security.policy.rules import Act
 from zmesh.security.reach import Reach, Unreached
 from zmesh.wire.data import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
@@ -76,6 +76,13 @@ class MeshInventory:
         unreached = (*filter(None, verdicts), *(Unreached(name, "off", "off or cut off") for name in sorted(off)))
         reached = tuple(record.node_id for record, verdict in zip(asked, verdicts, strict=True) if verdict is None)
         return InventoryListing(machines, listing.invitations, Reach(reached, unreached))
+
+    async def warnings(self) -> tuple[str, ...]:
+        """A sentence for each role that machines have, and that the policy does not name."""
+        with suppress(KeystoreError):  # reported where the inventory is written
+            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+                return tuple(warnings_about((await in_thread(inventory.listing, self._runtime.wall_ms())).machines))
+        return ()
 
     def _is_shown_by(self, record: NodeRecord, fingerprint: str) -> bool:
         """Whether a running node has this key: an earlier machine of its name is listed too."""

@@ -83,12 +83,12 @@ class ReachCheck:
             if verdict is None
         ]
         asked = {machine_of(each) for each in (own, *(record.node_id for record in records))}
-        expected = await self._expected()
+        expected = await self.expected()
         off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
         unreached = [*filter(None, verdicts), *(Unreached(name, "off", OFF) for name in off)]
         return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
 
-    async def _expected(self) -> list[Machine]:
+    async def expected(self) -> list[Machine]:
         """The other machines that can take part."""
         now_ms = self._runtime.wall_ms()
         with suppress(KeystoreError):  # reported where the inventory is written; the decision is made all the same

@@ -24,6 +24,7 @@ from zmesh.security.certificates import Verifier, decode_chain
 from zmesh.security.keys import holder_of, z85_encode
 from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy, pattern_below
 from zmesh.security.policy.sentences import line_for, other_lines_for
+from zmesh.security.reach import Reach
 from zmesh.security.sealing import is_sealed
 
 MAX_ADMITTED: Final = 65_536  # pairs of agents, some 10 MB
@@ -83,6 +84,9 @@ class PolicyStatus(Struct, frozen=True):
     at_ms: int  # when it was signed, in ms since the epoch
     nodes: tuple[NodePolicy, ...]  # all nodes that are up, or only suspected
     observed_text: str = ""  # the policy that is observed, beside the one in force or alone; "" if there is none
+    # Only in the result of ``apply_policy``: the machines that have it in force and stored, and those that do not.
+    reach: Reach = Reach()
+    warnings: tuple[str, ...] = ()  # also only there: machines with roles that it does not name
 
     @property
     def missing(self) -> list[str]:

@@ -37,6 +37,7 @@ from nacl.secret import SecretBox
 from zmesh.errors import JournalError, KeystoreError
 from zmesh.model import now_ms
 from zmesh.security.keys import FileLock, explained, make_directory, read_private, sync_directory, write_private
+from zmesh.security.reach import Unreached
 from zmesh.storage.encryption import StorageKey, find_key
 from zmesh.storage.reserve import with_shared_reserve
 
@@ -671,3 +672,4 @@ class AuditFindings(Struct, frozen=True):
     node_id: str  # the node that has searched
     entries: tuple[AuditEntry, ...] = ()  # the oldest first
     trouble: str = ""  # why some or all entries are missing
+    unreached: Unreached | None = None  # if the log was not searched, or the answer is not complete

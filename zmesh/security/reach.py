@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final, Literal
 
 from msgspec import Struct
 
+Cause = Literal["off", "silent", "not_stored", "earlier_version", "refused", "not_asked"]
 MAX_NAMED: Final = 10  # machines in one sentence
 
 
@@ -13,8 +15,7 @@ class Unreached(Struct, frozen=True):
     """A node or a machine that was not reached, or did not do its part."""
 
     node_id: str  # its name
-    # "off" also stands for a machine that is cut off, and "not_asked" means that no node runs here
-    cause: Literal["off", "silent", "not_stored", "earlier_version", "refused", "not_asked"]
+    cause: Cause  # "off" also stands for a machine that is cut off; "not_asked" means that no node runs here
     detail: str  # for people: what that means, and what to do
 
 
@@ -28,6 +29,11 @@ class Reach(Struct, frozen=True):
     def is_complete(self) -> bool:
         """Whether it has taken effect on all machines that it concerns."""
         return not self.unreached
+
+    def without(self, names: Collection[str], cause: Cause, detail: str) -> Reach:
+        """The same, but none of these nodes counts as reached."""
+        failed = (Unreached(name, cause, detail) for name in self.reached if name in names)
+        return Reach(tuple(name for name in self.reached if name not in names), (*self.unreached, *failed))
 
     def shortfall(self) -> str:
         """A sentence that names the machines that were not reached, with the reasons; "" if there are none."""
