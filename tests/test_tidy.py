@@ -39,6 +39,7 @@ AWAITED_TASKS = {
     "zmesh/etcd.py": 1,
     "zmesh/functions/calls.py": 3,
     "zmesh/gateway/events.py": 3,
+    "zmesh/gateway/functions.py": 1,
     "zmesh/gateway/live.py": 1,
     "zmesh/gateway/websocket.py": 1,
     "zmesh/messaging/attempts.py": 1,

@@ -134,8 +134,9 @@ async def test_an_agent_that_poses_as_a_function_forges_no_events_and_spoils_no_
 
 
 @pytest.mark.parametrize("door", ["http", "websocket", "call", "ask"])
+@pytest.mark.parametrize(("concurrency", "apart_s"), [(1, 0.0), (None, 0.3)])
 @at_desk
-async def test_work_goes_to_whoever_is_free(desk, door):
+async def test_work_goes_to_whoever_is_free(desk, door, concurrency, apart_s):
     def worker(seconds):
         async def work() -> float:
             await asyncio.sleep(seconds)
@@ -143,11 +144,12 @@ async def test_work_goes_to_whoever_is_free(desk, door):
 
         return work
 
-    for seconds in (0.1, 30.0):
-        await desk.network.serve(worker(seconds), concurrency=1)
-    token, calls = desk.token(), []
+    for seconds in (0.1, 3.0):
+        await desk.network.serve(worker(seconds), concurrency=concurrency)
+    token = desk.token()
 
-    async def call():
+    async def call(number):
+        await asyncio.sleep(number * apart_s)
         if door == "http":
             return (await post(desk, token, "work", {}))[2]
         if door == "websocket":
@@ -156,13 +158,7 @@ async def test_work_goes_to_whoever_is_free(desk, door):
         arguments = {"name": "work"} if door == "call" else {"to": "work", "text": "{}"}
         return (await told(desk, token, door, **arguments))["result"]
 
-    for _ in range(6):
-        calls.append(asyncio.ensure_future(call()))
-        await asyncio.sleep(0.5)
-    await asyncio.sleep(1.0)
-    assert [float(each.result()) for each in calls if each.done()].count(0.1) >= 5
-    for each in calls:
-        each.cancel()
+    assert sorted(map(float, await asyncio.gather(*map(call, range(8)))))[:7] == [0.1] * 7
 
 
 # -- who sees what -----------------------------------------------------------------------------------------------------

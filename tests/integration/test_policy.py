@@ -480,7 +480,7 @@ async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: P
         assistant = Assistant("helper")
         await assistant.enter(phone)
         put = ToolRequest("put", {"key": "mail.phone", "text": "later still"}, None, lambda *_: None, {}, 0.0)
-        assert "written" in await assistant.run(put)
+        assert "written" in (await assistant.run(put)).texts[0]
         async with (
             serving(phone, ServerSettings()) as url,
             aiohttp.ClientSession(url, headers=shown(new_token(phone))) as client,
