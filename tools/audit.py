@@ -23,10 +23,10 @@ from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Incomplete, Report
 from zmesh.tools.options import SWITCH, Argument, ClientChoice, Reports, disk_command, keystore_of, network_command
 from zmesh.tools.output import clock_time
-from zmesh.tools.reach import gathered
+from zmesh.tools.reach import gathered, told
 
 if TYPE_CHECKING:
-    from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore
+    from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore, Reach
 
 logger = logging.getLogger("zmesh.audit")
 
@@ -41,13 +41,25 @@ NOT_NOTED: Final = {
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "machines", "tokens", "top", "why"),
 }
-SHOWN: Final = ("node", "file", "to", "letters", "name")  # arguments without secrets; all switches are shown too
+SHOWN: Final = (
+    "node",
+    "file",
+    "to",
+    "letters",
+    "name",
+    "machine",
+)  # without secrets; all switches are shown too
 SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
 
 
 @contextlib.contextmanager
 def noted(name: str, choice: ClientChoice, arguments: Mapping[str, object]) -> Iterator[None]:
-    """Record a command and its outcome in this machine's audit log."""
+    """Record a command and its outcome in this machine's audit log.
+
+    Without the key of an encrypted log, the command does not begin.
+    """
+    if name not in (*NOT_NOTED, "encrypt", "restore") and not arguments.get("is_list"):  # those two check it themselves
+        _keystore(choice).check_key()
     try:
         yield
     except NetworkError as error:
@@ -120,6 +132,9 @@ def _keystore_there(choice: ClientChoice) -> Keystore:
 # -- checking ----------------------------------------------------------------------------------------------------------
 
 
+AFTERWARDS: Final = "Find out why; then 'zmesh audit accept' begins a new log"
+
+
 class AuditLogDamaged(NetworkError):
     """An audit log was changed or damaged."""
 
@@ -152,13 +167,42 @@ def _verdict_reports(verdict: AuditVerdict) -> Iterator[Report]:
     if problem is not None:
         yield Report("audit", [], fields)
         where = f" ({problem.file})" if problem.file else ""
-        raise AuditLogDamaged(f"{problem.text}{where}. Everything before entry {problem.number} is sound")
+        raise AuditLogDamaged(f"{problem.text}{where}. Everything before entry {problem.number} is sound. {AFTERWARDS}")
     lines = [f"entries {verdict.first} to {verdict.last} are sound" if verdict.last else "nothing was written yet"]
     if signed:
         lines.append(signed)
+    if verdict.beginning:
+        lines.append(f"the log before this one was damaged, and is kept in ended-audit; {verdict.beginning}")
     if not verdict.asked:
         lines.append(f"no other node was asked: entries after {verdict.signed} could have been cut off at the end")
     yield Report("audit", lines, fields)
+
+
+def accept_on_disk(choice: ClientChoice, reason: str, machine: str | None) -> Iterator[Report] | None:
+    """A machine that is alone in its mesh, and has no node running, has nobody to tell."""
+    keystore = _keystore_there(choice)
+    if machine not in (None, *keystore.names()) or keystore.running() or not keystore.is_alone():
+        return None
+    keystore.accept_audit(reason, now_ms())
+    return _accepted(machine, zmesh.security.Reach())
+
+
+@network_command(
+    "audit accept",
+    "end a damaged audit log that you have looked at, keep its files, and begin a new one",
+    Argument("reason", "what you have found, for the new log and its witnesses", "TEXT"),
+    Argument("--machine", "whose log (default: this machine's)", "NAME"),
+    on_disk=accept_on_disk,
+)
+async def accept(context: CommandContext, reason: str, machine: str | None) -> Reports:
+    await context.until_settled()
+    for report in _accepted(machine, await context.network.accept_audit_log(reason, machine)):
+        yield report
+
+
+def _accepted(machine: str | None, reach: Reach) -> Iterator[Report]:
+    line = f"the audit log of {machine or 'this machine'} begins anew; its old files stay in HOME/MESH/ended-audit"
+    return told(Report("audit_accepted", [line], {"machine": machine}), reach)
 
 
 # -- asking ------------------------------------------------------------------------------------------------------------

@@ -53,7 +53,7 @@ from zmesh.registry.registry import EventStream, Registry
 from zmesh.security import Act, PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus
 from zmesh.security.administration import Outcome
 from zmesh.security.audit import AuditEvent, AuditFindings, AuditQuery
-from zmesh.security.audit_check import AuditVerdict, NewAuditLog
+from zmesh.security.audit_check import AuditVerdict
 from zmesh.security.inventory import InventoryListing
 from zmesh.security.reach import Reach
 from zmesh.security.sealing import Unsealed, purpose_of_data
@@ -739,12 +739,12 @@ class AgentNetwork:
         """
         return await self._own.auditor.check()
 
-    async def accept_audit_log(self, reason: str, machine: str | None = None, timeout_s: float = 30.0) -> NewAuditLog:
+    async def accept_audit_log(self, reason: str, machine: str | None = None, timeout_s: float = 30.0) -> Reach:
         """End the damaged audit log of a machine, by default this one, and begin a new one. The old files are kept.
 
         The new log and those of the other nodes record who did this, and the ``reason``. If a policy is in force, it
-        must let this machine ``administer``. Raises ``UsageError`` if this machine's log is sound, ``Refused``,
-        ``KeystoreError``, ``NotJoined``.
+        must let this machine ``administer``. Returns which nodes have accepted it; those that are off are told later.
+        Raises ``UsageError`` if this machine's log is sound, ``Refused``, ``KeystoreError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
         if not isinstance(machine, str | None):

@@ -124,7 +124,7 @@ OTHER_COMMANDS = {
     "need a share in the authority": "invite, admit, role, revoke, reinstate, authority give, authority take, "
     "policy apply, policy observe, policy remove",
     "are decided by the nodes that they ask": "why, doctor, drain, bench, losses, top, report, audit verify, "
-    "audit search, raft snapshot, raft transfer, raft add, raft remove, raft auto",
+    "audit search, audit accept, raft snapshot, raft transfer, raft add, raft remove, raft auto",
     "is a door itself": "mcp",
 }
 

@@ -26,7 +26,7 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.link import Link
 from zmesh.model import NodeStatus
 from zmesh.monitoring.doors import DoorRefusals
-from zmesh.monitoring.witness import EARLIER, Witness
+from zmesh.monitoring.witness import Witness
 from zmesh.planes import NodeCredentials
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
@@ -35,9 +35,10 @@ from zmesh.security.administration import key_label
 from zmesh.security.amendments import AmendmentKind, amendment_in, is_amendment
 from zmesh.security.audit import AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
 from zmesh.security.audit_beginning import SignedBeginning, beginning_of, check_reason, logs_so_far, sign_beginning
-from zmesh.security.audit_check import AuditVerdict, Checkpoint, NewAuditLog, check_log, end_log
+from zmesh.security.audit_check import AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.policy.observed import texts_of
 from zmesh.security.policy.rules import Act
+from zmesh.security.reach import Reach, Unreached
 
 logger = logging.getLogger("zmesh.audit")
 
@@ -402,7 +403,7 @@ class Auditor:
         await in_thread(end_log, self._files, signed, problem, self._runtime.wall_ms())
         self._end_alarm()
 
-    async def accept(self, reason: str, machine: str | None, timeout_s: float) -> NewAuditLog:
+    async def accept(self, reason: str, machine: str | None, timeout_s: float) -> Reach:
         """See ``AgentNetwork.accept_audit_log``."""
         identity, reason, others = self._credentials.identity, check_reason(reason), self.witness.others()
         machine = machine_of(identity.node_id if machine is None else machine)
@@ -416,12 +417,11 @@ class Auditor:
         else:
             signed = await self._order_beginning(machine, reason, timeout_s)
         await self.witness.accept(signed)
-        refusals = await asyncio.gather(*(self.witness.tell(name, signed) for name in others))
-        answers = dict(zip(others, refusals, strict=True))
+        answers = await asyncio.gather(*(self.witness.tell(name, signed) for name in others))
         away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
-        answers |= {each.node_id: "it is away, and is told when it is next asked to sign" for each in away}
-        told = tuple(name for name, refusal in answers.items() if not refusal)
-        return NewAuditLog(machine, told, tuple(each for each in answers.items() if each[1]))
+        later = [Unreached(each.node_id, "off", "it is told when it is next asked about the log") for each in away]
+        told = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
+        return Reach(told, (*filter(None, answers), *later))
 
     async def _order_beginning(self, machine: str, reason: str, timeout_s: float) -> SignedBeginning:
         nodes = [name for name in self.witness.others() if machine_of(name) == machine]
@@ -432,7 +432,7 @@ class Auditor:
             ended += [each.log for each in (await self.witness.remembered(name))[0]]
         signed = sign_beginning(self._credentials.identity, machine, ended, reason, self._runtime.wall_ms())
         if refusal := await self.witness.tell(nodes[0], signed, timeout_s):
-            why = "it runs an earlier version: update it" if refusal == EARLIER else refusal
+            why = "it runs an earlier version: update it" if refusal.cause == "earlier_version" else refusal.detail
             raise Refused(f"{nodes[0]} has not confirmed a new audit log: {why}")
         return signed
 

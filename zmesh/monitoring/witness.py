@@ -28,6 +28,7 @@ from zmesh.security.audit_beginning import Beginning, SignedBeginning, beginning
 from zmesh.security.audit_check import Checkpoint, countersign, read_checkpoint
 from zmesh.security.certificates import Verifier
 from zmesh.security.policy.rules import Act, Actor
+from zmesh.security.reach import Unreached
 from zmesh.wire.data import (
     MAX_CHECKPOINTS,
     MAX_DETAIL_CHARS,
@@ -46,7 +47,6 @@ LEAST_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that i
 MAX_SIGNED: Final = 6  # signatures that are remembered for one log
 MAX_LOGS: Final = 10_000  # logs with remembered signatures, some 5 KB each
 
-EARLIER: Final = "it runs an earlier version, and will report the new log once"
 
 Note = Callable[..., None]  # ``Auditor.note``
 
@@ -147,11 +147,15 @@ class Witness:
         """The logs of that machine which this node has signed."""
         return (await self._load(self._files)).logs_of(machine) if self._files is not None else []
 
-    async def tell(self, node_id: str, signed: SignedBeginning, timeout_s: float = ANSWER_S) -> str:
-        """Tell a node that a log begins anew. Returns why it has not accepted that, or ""."""
+    async def tell(self, node_id: str, signed: SignedBeginning, timeout_s: float = ANSWER_S) -> Unreached | None:
+        """Tell a node that a log begins anew. Returns None if it has accepted that."""
         machine = signed.beginning.machine
         report = await self._ask(node_id, lambda ticket: AskCheckpoints(ticket, machine, signed.proof), timeout_s)
-        return "it did not answer" if report is None else EARLIER if report.refusal is None else report.refusal
+        if report is None:
+            return Unreached(node_id, "silent", "it did not answer")
+        if report.refusal is None:
+            return Unreached(node_id, "earlier_version", "it runs an earlier version, and reports the new log once")
+        return Unreached(node_id, "refused", report.refusal) if report.refusal else None
 
     async def _own_beginning(self) -> SignedBeginning | None:
         identity = self._credentials.identity

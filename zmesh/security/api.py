@@ -16,7 +16,7 @@ from zmesh.security.audit import (
     acting_user,
     note_at_once,
 )
-from zmesh.security.audit_check import AuditProblem, AuditVerdict, NewAuditLog
+from zmesh.security.audit_check import AuditProblem, AuditVerdict
 from zmesh.security.certificates import (
     Authority,
     BroadcastSigner,
@@ -98,7 +98,6 @@ __all__ = [
     "LineBox",
     "LogEnd",
     "Machine",
-    "NewAuditLog",
     "NodeKeys",
     "NodeNotary",
     "NodePolicy",

@@ -104,14 +104,6 @@ class AuditProblem(Struct, frozen=True):
     text: str  # what is wrong
 
 
-class NewAuditLog(Struct, frozen=True):
-    """The result of ``AgentNetwork.accept_audit_log``."""
-
-    machine: str  # whose log has begun anew
-    told: tuple[str, ...] = ()  # the nodes that have accepted it
-    not_told: tuple[tuple[str, str], ...] = ()  # each other node of the mesh, with the reason
-
-
 class AuditVerdict(Struct, frozen=True):
     """The result of a check. All entries before the problem are sound."""
 

@@ -51,7 +51,7 @@ from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.audit_beginning import check_reason, logs_so_far, sign_beginning
-from zmesh.security.audit_check import AuditVerdict, Checkpoint, NewAuditLog, check_log, end_log
+from zmesh.security.audit_check import AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.certificates import (
     DAY_MS,
     MAX_NAME_LENGTH,
@@ -447,14 +447,13 @@ class Keystore:
         authority_public = self._mesh().authority_public
         return check_log(self.audit(), mesh_id_of(authority_public), authority_public, remembered)
 
-    def accept_audit(self, reason: str, now_ms: int) -> NewAuditLog:
+    def accept_audit(self, reason: str, now_ms: int) -> None:
         """As ``AgentNetwork.accept_audit_log``, without other nodes. Also raises ``UsageError``."""
         identity, files = self.claim(None, client=True, now_ms=now_ms).identity, self.audit()
         machine = identity.node_id.partition("/")[0]
         ended = logs_so_far(files, identity.mesh_id, identity.authority_public)
         signed = sign_beginning(identity, machine, ended, check_reason(reason), now_ms)
         end_log(files, signed, self.check_audit().problem, now_ms)
-        return NewAuditLog(machine)
 
     def encrypt(self) -> EncryptedFiles:
         """Encrypt the files of this machine's nodes. Raises ``KeystoreError``, ``JournalError``, ``UsageError``."""
