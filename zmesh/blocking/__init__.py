@@ -1,1 +1,1 @@
-"""``zmesh.connect()``: the functions of the mesh for code without asyncio (docs/design/17-blocking-client.md)."""
+"""``zmesh.connect()``: the functions of the mesh for code without asyncio (docs/design/18-blocking-client.md)."""

@@ -14,13 +14,20 @@ from zmesh.functions.calls import BaseRemote, CallOptions, NamedRemote, RemoteSt
 from zmesh.functions.host import Functions
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.incidents import IncidentKind
+from zmesh.messaging.turns import IS_PATIENT
 from zmesh.network import AgentNetwork
 from zmesh.process.loop import own_lines
 
 P = ParamSpec("P")
 R = TypeVar("R")
 SLOW_ROW_S: Final = 0.01  # after an iterable has taken this long, ``map`` yields all that is ready before it asks again
-REFUSALS: Final = (IncidentKind.REFUSED_BY_PEER, IncidentKind.REFUSED_CERTIFICATE, IncidentKind.FOREIGN_MESH)
+EXPLANATIONS: Final = (
+    IncidentKind.ONE_SIDED,
+    IncidentKind.SEED_UNANSWERED,
+    IncidentKind.REFUSED_BY_PEER,
+    IncidentKind.REFUSED_CERTIFICATE,
+    IncidentKind.FOREIGN_MESH,
+)
 
 
 class BridgeOwner(Protocol):
@@ -120,8 +127,7 @@ class BaseBlockingRemote:
                     break
                 is_slow = time.monotonic() - asked_at > SLOW_ROW_S
                 waiter, remote = begun = begun or self._begin()
-                call = partial(among_others, waiter.bridge.network, remote._whole, remote._to, payload, {})
-                calls.append(Errand(waiter, call))
+                calls.append(Errand(waiter, partial(_in_line, waiter.bridge.network, remote, payload)))
                 calls[-1].start()
                 while calls and (calls[0].is_done or len(calls) >= remote._ahead):
                     yield _take_first(calls)
@@ -269,10 +275,16 @@ async def among_others(network: AgentNetwork, work: Callable[..., Awaitable[R]],
         raise
 
 
+async def _in_line(network: AgentNetwork, remote: BaseRemote, payload: bytes) -> Any:
+    """One call of a ``map``."""
+    IS_PATIENT.set(True)
+    return await among_others(network, remote._whole, remote._to, payload, {})
+
+
 def nobody_there(network: AgentNetwork, what: str) -> UnknownFunction:
-    refusals = [incident.reason for incident in network.past_incidents() if incident.kind in REFUSALS]
+    reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
     return UnknownFunction(
         f"{what}: no other node of the mesh {network.info().mesh!r} in {network.config.home} was found. Start "
         "'zmesh-node --agent MODULE', or give the address of a node that runs with ZMESH_BOOTSTRAP=tcp://HOST:PORT"
-        + "".join(f" ({reason})" for reason in refusals[-1:])
+        + "".join(f" ({reason})" for reason in reasons[-1:])
     )

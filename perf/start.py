@@ -1,0 +1,143 @@
+"""How long programs take to start: ``zmesh --version``, and the README's program beside a running node.
+
+Each round runs every case once, so the ratios are between neighbours in time. With ``--against``, another checkout runs
+the same program beside a node of its own version. The nodes have the default settings, and follow ``ZMESH_*``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from _harness import SideFailed, at_least, file_to_write, run_script
+
+HERE = Path(__file__).parents[1]
+BARE = "print('python')"
+VERSION = "import sys; from zmesh.tools.start import zmesh; sys.argv[1:] = ['--version']; sys.exit(zmesh())"
+HELLO = """
+import zmesh
+
+async def main():
+    async with zmesh.AgentNetwork() as network:
+        agent = await network.register_agent()
+        answer = await agent.request(zmesh.Capability("echo"), b"hello")
+        print(answer.payload.decode(), "from", answer.sender_node)
+
+zmesh.run(main())
+"""
+CONNECT = """
+import zmesh
+
+print(zmesh.connect().remote("shout")(text="hello"))
+"""
+SHOUT = """
+import zmesh
+
+@zmesh.function
+def shout(text: str) -> str:
+    return text.upper()
+"""
+GOALS = (("--version", "bare", 3.0), ("hello", "hello, against", 0.6), ("connect", "hello, against", 0.6))
+
+
+class Place(NamedTuple):
+    """A checkout, and a directory with the home of its mesh."""
+
+    checkout: Path
+    directory: Path
+
+    def start(self, *arguments: str) -> subprocess.Popen[bytes]:
+        variables = {"PYTHONPATH": str(self.checkout), "ZMESH_HOME": str(self.directory / "home")}
+        return subprocess.Popen(
+            [sys.executable, "-u", *arguments],
+            env=os.environ | variables | {"PYTHONDONTWRITEBYTECODE": ""},
+            cwd=self.directory,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+        )
+
+
+class Times(NamedTuple):
+    answer_s: float  # until its first line
+    end_s: float  # until the process has ended
+    cpu_s: float
+
+
+@contextlib.contextmanager
+def _running_node(checkout: Path, *arguments: str) -> Iterator[Place]:
+    with tempfile.TemporaryDirectory() as directory:
+        place = Place(checkout, Path(directory))
+        (place.directory / "shout.py").write_text(SHOUT, encoding="utf-8")
+        with place.start("-m", "zmesh.tools.node", "--json", *arguments) as node:
+            assert node.stdout is not None
+            try:
+                if not node.stdout.readline():
+                    raise SideFailed(f"the node of {checkout} did not start")
+                yield place
+            finally:
+                node.terminate()
+                node.communicate()
+
+
+def _measure(place: Place, program: str) -> Times:
+    began = time.perf_counter()
+    with place.start("-c", program) as process:
+        assert process.stdout is not None
+        line, answered = process.stdout.readline(), time.perf_counter()
+        _, status, usage = os.wait4(process.pid, 0)
+    if status or not line:
+        raise SideFailed(f"a program of {place.checkout} has failed")
+    return Times(answered - began, time.perf_counter() - began, usage.ru_utime + usage.ru_stime)
+
+
+def _spread(values: list[float]) -> str:
+    return f"{statistics.median(values):.3f} [{min(values):.3f} - {max(values):.3f}]"
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runs", type=at_least(1), default=11, help="default: 11")
+    parser.add_argument("--against", type=Path, metavar="DIRECTORY", help="a checkout of another version")
+    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the times of all runs to FILE")
+    options = parser.parse_args(argv)
+    if options.against is not None and not (options.against / "zmesh/__init__.py").is_file():
+        parser.error(f"{options.against} is no checkout of zmesh")
+    times: dict[str, list[Times]] = defaultdict(list)
+    with contextlib.ExitStack() as stack:
+        here = stack.enter_context(_running_node(HERE, "--agent", "shout"))
+        cases = {"bare": (here, BARE), "--version": (here, VERSION), "hello": (here, HELLO), "connect": (here, CONNECT)}
+        if options.against is not None:
+            cases["hello, against"] = (stack.enter_context(_running_node(options.against.resolve())), HELLO)
+        for case in cases.values():
+            _measure(*case)  # compiles the modules
+        for _ in range(options.runs):
+            for name, case in cases.items():
+                times[name].append(_measure(*case))
+    print(f"seconds, median [minimum - maximum] of {options.runs} runs")
+    print(f"{'':16}{'to the answer':25}{'to the end':25}processor")
+    for name, runs in times.items():
+        print(f"{name:16}" + "    ".join(_spread(list(column)) for column in zip(*runs, strict=True)))
+    for name, base, goal in GOALS:
+        if base in times:
+            ratios = [ours.answer_s / theirs.answer_s for ours, theirs in zip(times[name], times[base], strict=True)]
+            verdict = "met" if statistics.median(ratios) <= goal else "MISSED"
+            print(f"to the answer, {name} / {base}: {_spread(ratios)}  goal <= {goal:g}: {verdict}")
+    if options.json is not None:
+        rows = {name: [run._asdict() for run in runs] for name, runs in times.items()}
+        options.json.write_text(json.dumps(rows, indent=1), encoding="utf-8")
+    return 0
+
+
+if __name__ == "__main__":
+    run_script(main)
