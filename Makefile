@@ -140,6 +140,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/routing.py --json perf/results/routing.json
 	$(BIN)/python perf/request_costs.py --json perf/results/request_costs.json
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
+	$(BIN)/python perf/start.py --json perf/results/start.json
 	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json
 

@@ -47,6 +47,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "discovery": frozenset({"*", "aiohttp", "dns", "msgspec", "zeroconf"}),
     "storage": frozenset({"*", "msgspec", "sqlcipher3"}),
     "messaging": frozenset({"*", "msgspec", "opentelemetry"}),
+    "blocking": frozenset({"*"}),
     "functions": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic
     "registry": frozenset({"*", "msgspec"}),
     "coordinator": frozenset({"*", "msgspec"}),
