@@ -30,6 +30,7 @@ PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are publi
 PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
 # Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
 AWAITED_TASKS = {
+    "zmesh/blocking/bridge.py": 1,
     "zmesh/control/planes.py": 1,
     "zmesh/coordinator/pairing.py": 2,
     "zmesh/coordinator/singletons.py": 1,
