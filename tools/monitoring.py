@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 import zmesh
+import zmesh.security
 from zmesh.config import nearest
 from zmesh.errors import NetworkError, UsageError
 from zmesh.incidents import IncidentLog
@@ -26,6 +27,7 @@ from zmesh.tools.door_socket import silent_node
 from zmesh.tools.messages import parse_destination
 from zmesh.tools.options import SWITCH, Argument, Reports, network_command, seconds, whole_number
 from zmesh.tools.output import RegistryReports, clock_time, incident_report, payload_text, table
+from zmesh.tools.reach import gathered
 from zmesh.version import __version__
 
 if TYPE_CHECKING:
@@ -161,10 +163,9 @@ async def losses(context: CommandContext, every: bool = False, count: int | None
         yield Report("", ["no message was lost"])
     for line, loss in zip(table([_loss_row(loss) for loss in found]), found, strict=True):
         yield Report("loss", [line], msgspec.to_builtins(loss))
-    for node_id in context.unreachable() if every else ():
-        yield Report(
-            "", [f"! {node_id}: it cannot be reached now, and was not asked"], beside_output=True, is_for_logs=True
-        )
+    away = [zmesh.security.Unreached(name, "off", "cannot be reached now") for name in context.unreachable() if every]
+    for report in gathered(zmesh.security.Reach((), tuple(away))):
+        yield report
 
 
 def _loss_row(loss: Loss) -> list[str]:

@@ -36,6 +36,7 @@ from zmesh.monitoring.inventory import MeshInventory
 from zmesh.monitoring.progress import ProgressWatch
 from zmesh.monitoring.reach import ReachCheck
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
+from zmesh.process.logs import escape_logs
 from zmesh.process.loop import LoopThread
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
@@ -107,6 +108,7 @@ class Node:
         report: Callable[[Incident], None],
     ) -> None:
         """Open the planes. Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open."""
+        escape_logs()
         self.config = config
         self.is_leaving = False
         self.credentials = credentials

@@ -30,7 +30,8 @@ from zmesh.core.rulings import (
 from zmesh.core.trust import AUTHORITY_ROLE, CertificateRefused
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.amendments import Amendment, AmendmentKind, RoleChanges, amendment_in, is_amendment
-from zmesh.security.certificates import LOCK_TIMEOUT_S, decode_chain, encode_chain, is_genuine, prove
+from zmesh.security.certificates import decode_chain, encode_chain, is_genuine, prove
+from zmesh.security.inventory_file import LOCK_TIMEOUT_S
 from zmesh.security.keys import FileLock, StoredRecord, explained, is_there, load, save
 from zmesh.security.policy.history import PolicyHistory
 from zmesh.security.policy.order import POLICY_HEADER, SignedPolicy, read_signed_policy
