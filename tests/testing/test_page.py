@@ -67,9 +67,10 @@ def run_pytest(directory: Path, *examples: str) -> str:
 @pytest.mark.slow
 def test_the_examples_for_pytest_run_as_they_stand(tmp_path: Path) -> None:
     examples = [code for code in EXAMPLES if "zmesh.testing.plugin" in code]
+    (real,) = [code for code in EXAMPLES if "tmp_path" in code]
     assert len(examples) > 2
-    shown = run_pytest(tmp_path, *examples)
-    assert f"{10 * len(examples)} passed in" in shown, shown
+    shown = run_pytest(tmp_path, real, *examples)
+    assert f"{1 + 10 * len(examples)} passed in" in shown, shown
 
 
 @pytest.mark.slow
