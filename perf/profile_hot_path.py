@@ -133,7 +133,7 @@ class Bench:
         self.coroutine = Mailbox(
             RECEIVER, self.count_later, handlers, statistics, losses, 1024, terms, monotonic, tracing
         )
-        sending = {"groups": None, "thread": LoopThread(loop), "routing": {}, "tracing": tracing}
+        sending: dict[str, Any] = {"groups": None, "thread": LoopThread(loop), "routing": {}, "tracing": tracing}
         requesting = {"requester_of": lambda _agent: None, "request_timeout_s": 30.0, "max_message_bytes": WINDOW_BYTES}
         messenger = cast("Any", SimpleNamespace(**sending, **requesting))
         mailbox = Mailbox(SENDER, None, handlers, statistics, losses, 1, terms, monotonic, tracing)

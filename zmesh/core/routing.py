@@ -337,32 +337,25 @@ class AskAgent(Struct, frozen=True):
     attempt: int
 
 
-class CancelAttempt(Struct, frozen=True):
-    """Stop waiting for this attempt, and do not report its outcome."""
-
-    attempt: int
-
-
 class FinishRequest(Struct, frozen=True):
-    """Use this attempt's outcome as the request's. No effect follows."""
+    """Use this attempt's outcome as the request's, and cancel the others. No effect follows."""
 
     attempt: int
 
 
-PlanEffect = AskAgent | CancelAttempt | FinishRequest
+PlanEffect = AskAgent | FinishRequest
 
 
 class RequestPlan:
-    """Decides which agents a request goes to: another one if the first is lost or late, or a hedge if it is slow.
+    """Which agents an idempotent request goes to: another one if the first is lost or late, or a hedge if it is slow.
 
-    Only an ``idempotent`` request goes to a second agent. The first answer ends it. An error raised by a handler is an
-    answer too, unless another agent is still working on the request. Attempts are numbered from 0.
+    The first answer ends it. An error raised by a handler is an answer too, unless another agent is still working on
+    the request. Attempts are numbered from 0.
     """
 
-    def __init__(self, *, idempotent: bool, hedge_after_s: float | None = None) -> None:
+    def __init__(self, hedge_after_s: float | None = None) -> None:
         """``hedge_after_s``: how long an answer may take before a second agent is asked too."""
-        self._idempotent = idempotent
-        self._hedge_after_s = hedge_after_s if idempotent else None
+        self._hedge_after_s = hedge_after_s
         self._hedge_at: float | None = None
         self._asked = 0
         self._open: dict[int, None] = {}
@@ -384,7 +377,7 @@ class RequestPlan:
 
     def all_late(self, now: float) -> Sequence[PlanEffect]:
         """Ask one more agent, because the nodes of all open attempts are late. Those attempts go on."""
-        if not self._idempotent or len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
+        if len(self._open) >= MAX_WHILE_LATE or self._asked >= MAX_ATTEMPTS:
             return ()
         self._is_exhausted = False
         return self._ask(now)
@@ -395,10 +388,10 @@ class RequestPlan:
         self._ended[attempt] = outcome
         if outcome is AttemptOutcome.ANSWERED:
             self._hedge_at = None
-            return [*map(CancelAttempt, self._open), FinishRequest(attempt)]
+            return [FinishRequest(attempt)]
         if self._open:
             return ()
-        if outcome is AttemptOutcome.LOST and self._idempotent and self._may_ask():
+        if outcome is AttemptOutcome.LOST and self._may_ask():
             return self._ask(now)
         return self._finish()
 

@@ -827,13 +827,13 @@ class Messenger:
 
         Raises ``PeerLost``, and ``MessageFailed`` if the ttl runs out first.
         """
-        if not route.ttl_ms or route.kind is not Kind.MESSAGE:
-            return await self._append_when_possible(route, payload, label=label)
+        if not route.ttl_ms:
+            return await self._append_when_possible(route, payload, label)
         ttl_ms, to_node = route.ttl_ms, route.outbox.origin.node_id
         expires_at = self._runtime.clock() + ttl_ms / 1000
         try:
             async with asyncio.timeout(ttl_ms / 1000):
-                return await self._append_when_possible(route, payload, label=label, expires_at=expires_at)
+                return await self._append_when_possible(route, payload, label, expires_at)
         except TimeoutError:
             text = f"its ttl of {ttl_ms} ms ran out while it waited for node {to_node} to take more"
             message_id = label[0] if label is not None else ""
@@ -850,12 +850,7 @@ class Messenger:
             raise MessageFailed(message_id or "without a number yet", LossCause.EXPIRED, text) from None
 
     async def _append_when_possible(
-        self,
-        route: Route,
-        payload: bytes,
-        *,
-        label: Label | None = None,
-        expires_at: float | None = None,
+        self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
     ) -> int:
         outbox = route.outbox
         if route.to_agent in outbox.full_mailboxes:

@@ -28,13 +28,7 @@ class Attempts:
     """
 
     def __init__(
-        self,
-        router: Router,
-        statistics: Counters,
-        plan: RequestPlan,
-        choose: Choose,
-        ask: AskOne,
-        deadline: float,
+        self, router: Router, statistics: Counters, plan: RequestPlan, choose: Choose, ask: AskOne, deadline: float
     ) -> None:
         self._router = router
         self._statistics = statistics

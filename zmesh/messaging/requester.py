@@ -182,7 +182,7 @@ class Requester:
             outbox.add_request(request, data)
         else:
             outbox.add_large_request(request, number)
-        if route.trace is not None:
+        if self._tracing.has_spans:
             self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.number_of(request):x}")
         return request
 
@@ -237,8 +237,7 @@ class Requester:
             except UnknownAgent as error:
                 raise closed or error from None
             if terms.idempotent:
-                plan = RequestPlan(idempotent=True, hedge_after_s=terms.hedge_after_s)
-                choose = partial(router.choose, to, self.agent_id)
+                plan, choose = RequestPlan(terms.hedge_after_s), partial(router.choose, to, self.agent_id)
                 ask = partial(self._ask_chosen, data, terms, on_progress)
                 return await Attempts(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:

@@ -4,8 +4,8 @@ A program that traces has imported OpenTelemetry's API and set a tracer provider
 node whose program does not trace passes on the traces of others, from the first message that belongs to one. Until
 either happens ``is_on`` is False, nothing is imported, and nothing is added to a message.
 
-While it is on, agents cache no routes. So everything is sent by ``Messenger``, which gives each message a route and a
-run of its own: those carry its headers. The hot paths need no code for tracing.
+While it is on, agents cache no routes for messages, nor for requests that belong to a trace. So each of these has a
+route and a run of its own, which carry its headers.
 """
 
 from __future__ import annotations
@@ -62,6 +62,10 @@ class Tracing:
         self._is_missing = False  # OpenTelemetry's API is not installed
         self._tracer: Tracer | None = None  # None if the program has no tracer provider: then there are no spans
         self._traces: OrderedDict[str, str] = OrderedDict()  # ids of traces, by message id
+
+    @property
+    def has_spans(self) -> bool:
+        return self._tracer is not None
 
     def review(self, _now: float = 0.0) -> None:
         """Check whether the program has set a tracer provider, and start tracing if so."""
@@ -154,8 +158,7 @@ class Tracing:
 
     def request_sent(self, message_id: str) -> None:
         """Record the id of the request, or the request for a stream, that the current span is about."""
-        if self._tracer is not None:
-            self._sent(trace.get_current_span(), message_id)
+        self._sent(trace.get_current_span(), message_id)
 
     def _sent(self, span: Span, message_id: str) -> None:
         span.set_attribute("messaging.message.id", message_id)

@@ -13,7 +13,6 @@ from zmesh.core.routing import (
     MAX_ATTEMPTS,
     AskAgent,
     AttemptOutcome,
-    CancelAttempt,
     FinishRequest,
     PlanEffect,
     RequestPlan,
@@ -28,8 +27,8 @@ ANSWERED, FAILED, LOST, TIMED_OUT = (
 )
 
 
-def begun(*, idempotent: bool = True, hedge_after_s: float | None = None) -> RequestPlan:
-    plan = RequestPlan(idempotent=idempotent, hedge_after_s=hedge_after_s)
+def begun(*, hedge_after_s: float | None = None) -> RequestPlan:
+    plan = RequestPlan(hedge_after_s)
     assert list(plan.begin(0.0)) == [AskAgent(0)]
     return plan
 
@@ -43,12 +42,6 @@ def test_an_agent_that_is_lost_is_followed_by_another() -> None:
     assert list(plan.ended(1.0, 0, LOST)) == [AskAgent(1)]
     assert list(plan.ended(2.0, 1, LOST)) == [AskAgent(2)]
     assert list(plan.ended(3.0, 2, ANSWERED)) == [FinishRequest(2)]
-
-
-def test_a_request_that_may_not_run_twice_is_given_to_nobody_else() -> None:
-    plan = begun(idempotent=False, hedge_after_s=0.1)
-    assert plan.next_deadline() is None
-    assert list(plan.ended(1.0, 0, LOST)) == [FinishRequest(0)]
 
 
 @pytest.mark.parametrize("outcome", [FAILED, TIMED_OUT])
@@ -72,7 +65,7 @@ def test_a_slow_one_is_hedged_and_the_slower_is_cancelled() -> None:
     assert list(plan.handle_timeout(0.4)) == []
     assert list(plan.handle_timeout(0.5)) == [AskAgent(1)]
     assert plan.next_deadline() is None, "one hedge"
-    assert list(plan.ended(0.6, 1, ANSWERED)) == [CancelAttempt(0), FinishRequest(1)]
+    assert list(plan.ended(0.6, 1, ANSWERED)) == [FinishRequest(1)]
 
 
 def test_while_another_is_at_work_a_failure_is_not_the_end() -> None:
@@ -116,8 +109,8 @@ def test_an_attempt_ends_once() -> None:
 class Driver:
     """Does what a plan says, with so many agents, and checks what must hold of every plan."""
 
-    def __init__(self, plan: RequestPlan, agents: int, *, idempotent: bool) -> None:
-        self.plan, self.agents, self.idempotent = plan, agents, idempotent
+    def __init__(self, plan: RequestPlan, agents: int) -> None:
+        self.plan, self.agents = plan, agents
         self.asked: list[int] = []
         self.open: list[int] = []
         self.outcomes: dict[int, AttemptOutcome] = {}
@@ -135,19 +128,18 @@ class Driver:
                         continue
                     self.asked.append(attempt)
                     self.open.append(attempt)
-                case CancelAttempt(attempt):
-                    self.open.remove(attempt)
                 case FinishRequest(attempt):
                     self.finished = attempt
+                    if self.outcomes.get(attempt) is ANSWERED:
+                        self.open.clear()
         assert len(self.open) <= MAX_AT_ONCE
-        assert len(self.asked) <= (MAX_ATTEMPTS if self.idempotent else 1)
+        assert len(self.asked) <= MAX_ATTEMPTS
         assert (self.finished is None) is bool(self.open), "it ends when nobody is at work, and not before"
         best = [attempt for attempt, outcome in self.outcomes.items() if outcome is ANSWERED]
         assert not best or self.finished == best[0]
 
 
 @given(
-    st.booleans(),
     st.sampled_from([None, 0.1, 1.0]),
     st.integers(1, 20),
     st.lists(
@@ -155,10 +147,10 @@ class Driver:
     ),
 )
 def test_whatever_happens_it_ends_once_and_asks_nobody_twice(
-    idempotent: bool, hedge_after_s: float | None, agents: int, steps: list[tuple[float, AttemptOutcome | None, int]]
+    hedge_after_s: float | None, agents: int, steps: list[tuple[float, AttemptOutcome | None, int]]
 ) -> None:
-    plan = RequestPlan(idempotent=idempotent, hedge_after_s=hedge_after_s)
-    driver, now = Driver(plan, agents, idempotent=idempotent), 0.0
+    plan = RequestPlan(hedge_after_s)
+    driver, now = Driver(plan, agents), 0.0
     driver.perform(plan.begin(now))
     for seconds, outcome, which in steps:
         if driver.finished is not None:

@@ -125,7 +125,7 @@ class Queues:
 
     async def follow(self, message: QueuedMessage) -> None:
         """Wait until a member has handled the message. If that member is lost, send it to another one."""
-        plan, attempt = RequestPlan(idempotent=True), 0
+        plan, attempt = RequestPlan(), 0
         plan.begin(self._runtime.clock())
         message.task = asyncio.current_task()
         error: NetworkError | None = None
