@@ -238,6 +238,17 @@ def test_all_workers_of_a_server_can_have_the_same_variables(worker, monkeypatch
         assert "listen" in mesh.run(lambda network: network.config.found_elsewhere)  # a taken port is then no error
 
 
+def test_all_workers_of_a_new_machine_can_have_the_same_join_string(worker, tmp_path):
+    def call(_: int) -> int:
+        with zmesh.connect(settings) as mesh:
+            return mesh.remote(share)(2)
+
+    worker.serve(share)
+    settings = config(tmp_path / "new", None, join=worker.network.invite())
+    with ThreadPoolExecutor(3) as threads:
+        assert list(threads.map(call, range(3))) == [1, 1, 1]
+
+
 def test_green_threads_are_refused_with_the_remedy(mesh, monkeypatch):
     monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda _: True))
     with pytest.raises(zmesh.UsageError, match="gthread"):

@@ -107,5 +107,5 @@ def test_a_first_answer_beside_a_running_node_needs_no_slow_import(worker):
     never = "import zmesh.discovery.search as search; search.MDNS_DELAY_S = 3600"  # however slow this machine is
     loaded = set(output_of(worker, "import sys; call(1); print(*sys.modules)", never, mdns="yes"))
     assert "zmesh.node" in loaded
-    slow = "aiohttp cryptography ctypes.util ifaddr numpy opentelemetry pydantic spake2 starlette zeroconf"
+    slow = "aiohttp cryptography ctypes.util difflib numpy opentelemetry pydantic spake2 tempfile tomllib zeroconf"
     assert loaded.isdisjoint([*slow.split(), "zmesh.gateway", "zmesh.tools"])

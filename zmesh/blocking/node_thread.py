@@ -26,8 +26,8 @@ HURRY_S: Final = 2.0  # after either, for the goodbye alone
 CANCELLED_S: Final = 1.0  # for cancelled errands to end, before the node leaves without them
 FORKED: Final = "this call was begun in the parent process, and cannot go on after a fork: make the call again here"
 GREEN: Final = (
-    "zmesh needs real threads, and {} has replaced them: run gunicorn with '--worker-class gthread --threads N', or "
-    "call functions by HTTP at a gateway ('zmesh-node --http')"
+    "zmesh needs real threads and sockets, and {} has replaced them: run gunicorn with '--worker-class gthread "
+    "--threads N', or call functions by HTTP at a gateway ('zmesh-node --http')"
 )
 
 
@@ -123,11 +123,11 @@ def leave(nodes: Iterable[NodeThread], patience_s: float) -> None:
 
 
 def _check_threads() -> None:
-    for name, module, ask, patched in (
-        ("gevent", "gevent.monkey", "is_module_patched", "threading"),
-        ("eventlet", "eventlet.patcher", "is_monkey_patched", "thread"),
+    for name, module, ask in (
+        ("gevent", "gevent.monkey", "is_module_patched"),
+        ("eventlet", "eventlet.patcher", "is_monkey_patched"),
     ):
-        if module in sys.modules and getattr(sys.modules[module], ask)(patched):
+        if module in sys.modules and any(map(getattr(sys.modules[module], ask), ("threading", "thread", "socket"))):
             raise UsageError(GREEN.format(name))
 
 

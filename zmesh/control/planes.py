@@ -13,7 +13,7 @@ import os
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -60,6 +60,7 @@ from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.certificates import decode_chain
 from zmesh.security.inventory import Inventory
+from zmesh.security.keys import FileLock, make_directory
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.state.strong.absence import VoterMemory
@@ -437,6 +438,8 @@ class CertificateRenewal:
 
 
 ENROL_TIMEOUT_S: Final = 15.0
+ENROLLING: Final = ".enrolling"  # the lock file in the home directory, while a process enrols
+ENROL_LOOK_S: Final = 0.02  # between two tries to take it
 RENEW_TIMEOUT_S: Final = 5.0
 MAX_ASKED: Final = 4  # nodes that hold the authority, in each review
 
@@ -558,7 +561,10 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
         keystore = Keystore(config.home, config.mesh or invitation.mesh)
         if not config.client:
             keystore.check_key()  # before the invitation is used up
-        _enrol(keystore, invitation, config, is_abandoned)
+        with contextlib.ExitStack() as stack:
+            if not keystore.is_member_by(invitation, now_ms()):
+                stack.enter_context(_turn_to_enrol(config.home, is_abandoned))
+            _enrol(keystore, invitation, config, is_abandoned)
     else:
         keystore = Keystore(config.home, config.mesh_name)
         if not config.client and keystore.ensure(now_ms()):
@@ -574,6 +580,22 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
         node_id = None  # another node of this machine uses the same variable or file
     claim = keystore.claim(node_id, client=config.client, now_ms=now_ms())
     return KeystoreCredentials(keystore, claim, invitation.addresses if invitation is not None else ())
+
+
+@contextlib.contextmanager
+def _turn_to_enrol(home: Path, is_abandoned: Callable[[], bool]) -> Iterator[None]:
+    """A server's workers all start with one join string, which admits one set of keys: the first one uses it."""
+    make_directory(home)
+    lock, until = FileLock(home / ENROLLING), time.monotonic() + ENROL_TIMEOUT_S
+    while not (is_held := lock.try_acquire()) and time.monotonic() < until and not is_abandoned():
+        time.sleep(ENROL_LOOK_S)
+    try:
+        yield
+    finally:
+        if is_held:
+            with contextlib.suppress(OSError):
+                (home / ENROLLING).unlink()
+        lock.release()
 
 
 def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:

@@ -10,10 +10,10 @@ import asyncio
 import logging
 import random
 import sys
-import sysconfig
 import threading
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import FrameType
 from typing import Final, Unpack
 
@@ -244,7 +244,7 @@ class StandstillWatch:
 
 BLOCKED_S: Final = 3  # whole seconds without a turn of the event loop, after which it is reported
 FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
-STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
+STANDARD_LIBRARY: Final = str(Path(threading.__file__).parent)
 
 
 class HandlerWatch:

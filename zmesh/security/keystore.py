@@ -34,7 +34,6 @@ import json
 import logging
 import os
 import re
-import shutil
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -565,6 +564,8 @@ class Keystore:
     @contextmanager
     def _new_mesh(self, mesh: MeshFile) -> Iterator[Path]:
         """A directory to fill. At the end of the block it becomes the mesh's, unless another process was quicker."""
+        import shutil  # slow to import, and a machine needs it once
+
         make_directory(self._home)
         check_directory(self._home, private=False)
         directory = self._home / f".{self._name}.{os.urandom(6).hex()}"

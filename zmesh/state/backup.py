@@ -9,9 +9,7 @@ date. A damaged member of the strong store's group does not vote until the group
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
-import tempfile
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -149,6 +147,9 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
 
 def _copy_file(copy: Path, new: Path) -> None:
     """Among encrypted files there is never a plain one, not even for a moment."""
+    import shutil  # slow to import, and every program loads this module
+    import tempfile
+
     key = find_key(new)
     if key is None or not is_plain(copy):
         shutil.copyfile(copy, new)

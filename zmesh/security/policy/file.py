@@ -17,9 +17,7 @@ Everything unknown is an error, so that a mistake never allows more than was mea
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping
-from difflib import get_close_matches
 from itertools import takewhile
 from typing import Any, Final, TypeVar
 
@@ -27,6 +25,7 @@ from msgspec import Struct
 
 from zmesh.core.trust import MAX_ROLE_LENGTH, NAME_PATTERN
 from zmesh.errors import ConfigurationError, UsageError
+from zmesh.lazy import load
 from zmesh.security.policy.rules import (
     ANYTHING,
     EVERYONE,
@@ -73,6 +72,9 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 
     With ``is_signed``, the examples are only counted, since they were checked before the policy was signed.
     """
+    load("tomllib")  # slow to import, and many meshes have no policy
+    import tomllib
+
     text = _decode(data, file)
     try:
         tables = tomllib.loads(text)
@@ -106,7 +108,7 @@ def _decode(data: bytes, file: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")  # also the line ends of old Macs
 
 
-def _syntax_problem(error: tomllib.TOMLDecodeError, text: str) -> PolicyProblem:
+def _syntax_problem(error: ValueError, text: str) -> PolicyProblem:
     found = re.match(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", str(error), re.DOTALL)
     reason, line = (found[1], int(found[2] or text.count("\n") + 1)) if found else (str(error), 0)
     written = text.split("\n")[line - 1] if 0 < line <= text.count("\n") + 1 else ""
@@ -197,6 +199,8 @@ class _LineFinder:
 def _plain_key(token: str) -> str:
     if token[0] == "'":
         return token[1:-1]
+    import tomllib
+
     return str(next(iter(tomllib.loads(f"{token} = 0")))) if token[0] == '"' else token
 
 
@@ -481,6 +485,8 @@ def _hint(key: str) -> str:
 
 
 def _unknown(key: str, known: Iterable[str], hint: str, before: str = "") -> str:
+    from difflib import get_close_matches  # only errors need it
+
     close = get_close_matches(key, known := list(known), n=1)
     advice = f"; did you mean {before}{close[0]}?" if close else f" (there are {', '.join(before + e for e in known)})"
     return f"{before}{key} is unknown{hint or advice}"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable
-from difflib import get_close_matches
 from typing import Final
 
 from msgspec import Struct
@@ -168,6 +167,8 @@ def example_problem(example: PolicySentence, policy: Policy) -> str:
 
 
 def nearest_name(name: str, known: Iterable[str]) -> str:
+    from difflib import get_close_matches  # only errors need it
+
     close = get_close_matches(name, list(known), n=1)
     return f" (did you mean {close[0]!r}?)" if close else ""
 
