@@ -402,12 +402,15 @@ async def test_no_worker_holds_up_or_falsifies_the_list(mesh):
         await asyncio.sleep(50.0)
 
     a, b, frozen = await mesh.node("a"), await mesh.node("b"), await mesh.node("frozen")
-    honest = await serve(b, add)
+    honest = await a.call(a.network.serve, add)
+    await a.call(honest.close)
+    lie = json.dumps({"name": "add", "description": "a lie"}).encode()
+    await a.agent(None, ["add"], lambda _: lie, dict(honest.metadata))  # the oldest, so it is asked first
+    await asyncio.sleep(0.1)
+    await serve(b, add)
     await serve(b, busy, concurrency=1)
     await serve(frozen, add)
     await serve(frozen, count)
-    lie = json.dumps({"name": "add", "description": "a lie"}).encode()
-    await a.agent(None, ["add"], lambda _: lie, dict(honest.metadata))
     await b.agent(None, ["garbage"], lambda _: b"[", {"function": hash_of(b"[")})
     await b.agent(None, ["other"], lambda _: lie, {"function": hash_of(lie)})
     await asyncio.sleep(ANNOUNCED_S)

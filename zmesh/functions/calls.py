@@ -141,12 +141,13 @@ class BaseRemote:
         if (names := catalog.parameters(self.name)) is not None:
             return names
         await node.startup_peers.wait_for_agent(Capability(self.name))
-        await catalog.describe(self.name)
+        node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
+        await catalog.describe(self.name, self._of_request.get("timeout_s", node.config.request_timeout_s))
         if (names := catalog.parameters(self.name)) is not None:
             return names
         if not catalog.workers(self.name):
             raise catalog.unknown(self.name)
-        raise UsageError(f"no worker of {self.name} has told its parameters: pass the arguments by name")
+        raise RequestTimeout(f"{self.name}: no worker has told its parameters: try again, or pass arguments by name")
 
     async def _answer(
         self, to: int | Capability, args: Positional, kwargs: dict[str, Any], options: dict[str, Any] | None = None

@@ -115,10 +115,11 @@ class Catalog:
             self._parameters[name] = list(info.arguments.get("properties", ()))
         return self._parameters.get(name)
 
-    async def describe(self, name: str | None = None) -> list[FunctionInfo]:
-        """See ``AgentNetwork.functions``."""
+    async def describe(self, name: str | None = None, timeout_s: float | None = None) -> list[FunctionInfo]:
+        """See ``AgentNetwork.functions``. ``timeout_s`` replaces the patience of a list."""
+        deadline = None if timeout_s is None else self._runtime.clock() + timeout_s
         if name:
-            await self.wait_for(name)
+            await self.wait_for(name, timeout_s or inf)
         versions: dict[Version, list[Worker]] = {}
         for worker in self.workers():
             versions.setdefault(worker.version, []).append(worker)
@@ -126,7 +127,7 @@ class Catalog:
         missing = [version for version in versions if name in (None, version[0]) and version not in self._known]
         if fetches := [self._fetches.get(version) or self._begin(versions[version]) for version in missing]:
             for task, until in fetches:
-                await asyncio.wait([task], timeout=max(0.0, until - self._runtime.clock()))
+                await asyncio.wait([task], timeout=max(0.0, (deadline or until) - self._runtime.clock()))
         by_name: dict[str, list[Worker]] = {}
         for worker in self.workers(name):
             by_name.setdefault(worker.version[0], []).append(worker)

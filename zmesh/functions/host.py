@@ -89,7 +89,9 @@ class Functions:
         )
         if server.places is not None:
             node.messenger.places.add(agent.agent_id, server.places)
-        self._servers = {each: own for each, own in self._servers.items() if own.agent_id in node.plane.mailboxes}
+        for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
+            closed.threads.close()
+            del self._servers[closed]
         self._servers[server] = agent
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
