@@ -122,6 +122,15 @@ async def test_holders_of_the_authority_know_and_end_each_others_admissions(tmp_
 
 
 @in_loop
+async def test_a_holder_learns_of_an_admission_without_asking(tmp_path: Path) -> None:
+    async with machines(tmp_path, "desk", "server") as mesh:
+        await give_share(mesh, "server")
+        await admit(mesh["server"].invite(), "boxed")
+        desk = Keystore(tmp_path / "desk", "default")
+        await until(lambda: desk.machines(0)[0].name == "boxed", "it is told")
+
+
+@in_loop
 async def test_a_member_that_may_not_administer_gets_no_inventory(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp") as mesh:
         await admit(mesh["desk"].invite(), "boxed")

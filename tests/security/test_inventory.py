@@ -148,6 +148,7 @@ def test_only_a_holder_of_the_authority_adds_to_the_inventory(tmp_path: Path) ->
     assert (desk.machines(NOW)[0].name, desk.machines(NOW)[0].certified_by) == ("boxed", "vault")
     desk.administration().take_authority("vault", {}, NOW)
     assert desk.machines(NOW)[0].is_revoked
+    assert [each.is_withdrawn for each in desk.inventory().listing(NOW).invitations if each.by == "vault"] == [True]
     with pytest.raises(ProtocolViolation):
         desk.inventory().add_pages([page], NOW)
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.core.membership.messages import MemberEventKind, NodeRecord
+from zmesh.core.membership.messages import AuthorityPart, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError, NetworkError, UsageError
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import ControlNotice, PeerNotice
@@ -33,6 +33,9 @@ from zmesh.security.reach import Reach, Unreached
 from zmesh.wire.data import MAX_DETAIL_CHARS, AskInventory, InventoryNews, InventoryPage
 
 REVIEW_S: Final = 2.0  # changes within this time are stored together
+PER_NODE_S: Final = 0.25  # and this for each node, because the file grows with the mesh
+SLACK_MS: Final = 60_000  # programs that end within this time of each other do not all write the file
+MAX_AT_THE_END: Final = 64  # in a larger mesh, a node that leaves stores nothing: enough others have seen it go
 CONTACT_S: Final = 600.0  # how often the contact with nodes that stay is stored
 ANSWER_S: Final = 10.0  # for the pages that are fetched in the background
 MAX_PAGES: Final = 2048  # enough for the largest inventory
@@ -69,8 +72,19 @@ class MeshInventory:
             else each
             for each in listing.machines
         )
-        met = {*inventory.own, *(machine_of(record.node_id) for record in asked)}
-        off = {each.name for each in listing.expected(now_ms) if each.has_authority and each.name not in met}
+        met = {
+            *inventory.own,
+            *(
+                machine_of(each.node_id)
+                for each in self._registry._records_here()
+                if each.authority and not each.client
+            ),
+        }
+        off = {
+            each.name
+            for each in listing.expected(now_ms)
+            if each.has_authority and met.isdisjoint((each.name, each.home))
+        }
         if not (off or asked or self._is_holder()):
             off = {FOUNDER}
         unreached = (*filter(None, verdicts), *(Unreached(name, "off", "off or cut off") for name in sorted(off)))
@@ -119,7 +133,7 @@ class MeshInventory:
             is_own = record.node_id == self._runtime.node_id
             self._note(record, self._runtime.wall_ms() if is_own else self._registry._last_heartbeat_of(record.node_id))
 
-    async def store(self) -> None:
+    async def store(self, slack_ms: int = 0) -> None:
         """Store the contacts that were noted."""
         heard, self._heard = self._heard, {}
         contacts = [(each.node_id, each.certificate, each.software, at_ms) for each, at_ms in heard.values()]
@@ -127,7 +141,7 @@ class MeshInventory:
             return
         own = self._runtime.node_id
         try:
-            await in_thread((await self._open()).note_contacts, contacts, self._runtime.wall_ms())
+            await in_thread((await self._open()).note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
         except KeystoreError as error:
             reason = f"'zmesh machines' will lack recent contacts: {error}"
             self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
@@ -136,18 +150,21 @@ class MeshInventory:
 
     async def leave(self) -> None:
         """Store the last contacts."""
-        self._note_all()
-        await self.store()
+        if len(self._registry.names()) <= MAX_AT_THE_END:
+            self._note_all()
+            await self.store(SLACK_MS)
 
     async def keep(self) -> None:
         """Store contacts, and exchange news with the other holders of the authority. Runs until cancelled."""
-        all_at, told = 0.0, None
+        all_at, store_at, told = 0.0, 0.0, None
         while True:
             await asyncio.sleep(REVIEW_S)
             if self._runtime.clock() >= all_at:
                 all_at = self._runtime.clock() + CONTACT_S
                 self._note_all()
-            await self.store()
+            if self._heard and self._runtime.clock() >= store_at:
+                store_at = self._runtime.clock() + PER_NODE_S * len(self._registry.names())
+                await self.store()
             others = self._other_holders() if self._is_holder() else []
             if not others:
                 continue
@@ -167,10 +184,12 @@ class MeshInventory:
 
     def _other_holders(self) -> list[NodeRecord]:
         """One node of each other machine that says that it holds the authority. Its signature proves it."""
-        records = [each for each in self._registry._records_here() if each.authority and not each.client]
-        found = {machine_of(each.node_id): each for each in sorted(records, key=lambda each: each.tells_rulings)}
-        found.pop(machine_of(self._runtime.node_id), None)
-        return list(found.values())
+        here = [each for each in self._registry._records_here() if each.authority]
+        own = {_directory_of(each) for each in here if each.node_id == self._runtime.node_id}
+        found = {
+            _directory_of(each): each for each in sorted(here, key=lambda each: each.tells_rulings) if not each.client
+        }
+        return [record for directory, record in found.items() if directory not in own]
 
     def _tell(self, others: list[NodeRecord]) -> None:
         for record in others:
@@ -226,3 +245,9 @@ class MeshInventory:
             self._answering -= 1
         if outbox.closed is None:
             outbox.append_note(answer)
+
+
+def _directory_of(record: NodeRecord) -> tuple[bool, str]:
+    """What the nodes of one key directory have in common. With the founding key, they can have any names."""
+    is_founding = record.authority is AuthorityPart.FOUNDING
+    return is_founding, record.machine if is_founding else machine_of(record.node_id)

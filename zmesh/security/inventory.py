@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -64,7 +65,7 @@ class InvitationStatus(Struct, frozen=True, kw_only=True):
     left: int  # how many further machines it is for
     used_by: tuple[str, ...]  # the machines that have joined with it
     has_unknown_users: bool  # further machines may have: earlier versions remember only the last one
-    is_withdrawn: bool  # by a command, or because a machine that knew it was revoked
+    is_withdrawn: bool  # by a command, by revoking a machine that knew it, or with the share of its maker
     is_open: bool  # a machine can join with it now
 
 
@@ -89,13 +90,26 @@ class _SignedPage(Struct, frozen=True, array_like=True):
 class Inventory:
     """The inventory on one machine. Its methods block on the disk, and raise ``KeystoreError``."""
 
-    def __init__(self, directory: Path, rulings: Rulings, own: Mapping[str, bytes], *, is_founding: bool) -> None:
-        """``own`` has the names of this machine with their certificates, its first name first."""
+    def __init__(
+        self, directory: Path, rulings: Rulings, own: Callable[[], Mapping[str, bytes]], *, is_founding: bool
+    ) -> None:
         self.rulings = rulings
-        self.own = own
+        self._read_own = own
         self._file = InventoryFile(directory)
         self._ledger = AuthorityStore(directory / "authority")
         self._is_founding = is_founding
+
+    @cached_property
+    def own(self) -> Mapping[str, bytes]:
+        """The names of this machine with their certificates, its first name first."""
+        return self._read_own()
+
+    @cached_property
+    def _former_holders(self) -> set[str]:
+        """Machines whose invitations are void, if they have made any."""
+        rulings = self.rulings.in_force()
+        holders = {each.name for each in rulings if each.standing is Standing.AUTHORITY}
+        return {each.name for each in rulings if each.name} - holders - set(self.own if self._is_founding else ())
 
     def records(self, now_ms: int) -> InventoryRecords:
         """All that this machine knows."""
@@ -106,14 +120,17 @@ class Inventory:
         own = [replace(each, home=first) if each.name != first else each for each in self._entries_of(self.own)]
         return combined((self._file.read(), InventoryRecords((*issued.machines, *met, *own), invitations)), now_ms)
 
-    def note_contacts(self, heard: Iterable[tuple[str, bytes, str, int]], now_ms: int) -> None:
-        """Store that nodes were heard. Each has its name, its certificate, its software and the time."""
+    def note_contacts(self, heard: Iterable[tuple[str, bytes, str, int]], now_ms: int, slack_ms: int = 0) -> None:
+        """Store that nodes were heard. Each has its name, its certificate, its software and the time.
+
+        See ``InventoryFile.add`` for ``slack_ms``.
+        """
         entries = [
             replace(entry, software=software, contact_ms=at_ms)
             for name, certificate, software, at_ms in heard
             for entry in self._entries_of({name: certificate})
         ]
-        self._file.add(InventoryRecords(tuple(entries)), now_ms)
+        self._file.add(InventoryRecords(tuple(entries)), now_ms, slack_ms)
 
     def _entries_of(self, certificates: Mapping[str, bytes]) -> Iterator[MachineEntry]:
         for member in certificates.items():
@@ -143,7 +160,11 @@ class Inventory:
     def alone(self, now_ms: int, why: str) -> InventoryListing:
         """The listing of a machine that cannot ask the other holders of the authority, for this reason."""
         listing = self.listing(now_ms)
-        holders = [each.name for each in listing.expected(now_ms) if each.has_authority and each.name not in self.own]
+        holders = [
+            each.name
+            for each in listing.expected(now_ms)
+            if each.has_authority and not each.home and each.name not in self.own
+        ]
         if not (holders or self._is_founding):
             holders = [FOUNDER]
         return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in holders)))
@@ -199,6 +220,7 @@ class Inventory:
     def status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
         """An invitation as people see it. ``users`` have joined with it."""
         is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(each, self.rulings) for each in users)
+        is_withdrawn = is_withdrawn or entry.by in self._former_holders
         return InvitationStatus(
             id=entry.label,
             by=entry.by,

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zmesh.security.keys import FileLock, StoredRecord, load, save
 
@@ -110,6 +111,15 @@ def combined(parts: Iterable[InventoryRecords], now_ms: int) -> InventoryRecords
     )
 
 
+def _differ(before: InventoryRecords, after: InventoryRecords, slack_ms: int) -> bool:
+    if before.invitations != after.invitations or len(before.machines) != len(after.machines):
+        return True
+    return any(
+        new.contact_ms - old.contact_ms > slack_ms or replace(old, contact_ms=new.contact_ms) != new
+        for old, new in zip(before.machines, after.machines, strict=True)
+    )
+
+
 class InventoryFile:
     """The file. Its methods block and raise ``KeystoreError``; several threads and processes may use it."""
 
@@ -119,13 +129,13 @@ class InventoryFile:
     def read(self) -> InventoryRecords:
         return load(self._path, InventoryRecords) or InventoryRecords()
 
-    def add(self, news: InventoryRecords, now_ms: int) -> None:
-        """Store these entries with those that are there."""
+    def add(self, news: InventoryRecords, now_ms: int, slack_ms: int = 0) -> None:
+        """Store these entries with those that are there, unless only contacts are later, by ``slack_ms`` at most."""
         lock = FileLock(self._path.with_suffix(".lock"))
         lock.acquire(LOCK_TIMEOUT_S)
         try:
             before = self.read()
-            if (after := combined((before, news), now_ms)) != before:
+            if _differ(before, after := combined((before, news), now_ms), slack_ms):
                 save(self._path, after)
         finally:
             lock.release()

@@ -269,8 +269,11 @@ class Keystore:
 
     def inventory(self) -> Inventory:
         """What this machine knows of all machines and invitations."""
-        nodes = filter(None, map(self._nodes.load, self._issuer(self._mesh()).own_names()))
-        own = {node.name: node.certificate for node in nodes}
+
+        def own() -> dict[str, bytes]:
+            nodes = filter(None, map(self._nodes.load, self._issuer(self._mesh()).own_names()))
+            return {node.name: node.certificate for node in nodes}
+
         return Inventory(self._directory, self.open_rulings(), own, is_founding=self.has_authority())
 
     def machines(self, now_ms: int) -> list[Machine]:
