@@ -116,7 +116,7 @@ class Auditor:
         self._checkpointed_at = -CHECKPOINT_S
         self.witness = Witness(plane, registry, credentials, files, link_to, self.note, self._begin_anew)
         self._noted_at = 0.0
-        self._check_at = 0.0  # when the log is checked again, before a checkpoint
+        self._check_at = self._runtime.clock() + FIRST_CHECKPOINT_S  # when the whole log is checked next
         self._damaged_log: str | None = None  # the log's id, while an alarm about it stands
         self._unsigned_since: float | None = None  # the time of the first entry that no other node has signed
 
@@ -234,6 +234,9 @@ class Auditor:
             self._runtime.tasks.spawn(self._look_at_rulings())
             if self._has_alarm:
                 self._runtime.tasks.spawn(self._review_alarm())
+        if now >= self._check_at:
+            self._check_at = now + CHECK_S
+            self._runtime.tasks.spawn(self._look_for_damage())
         if self._checkpoint_at is not None and now >= self._checkpoint_at:
             self._checkpoint_at, self._checkpointed_at = None, now
             self._runtime.tasks.spawn(self._have_countersigned())
@@ -371,11 +374,11 @@ class Auditor:
             )
         return replace(verdict, asked=tuple(asked))
 
+    async def _look_for_damage(self) -> None:
+        with suppress(KeystoreError):  # writing fails too, and is reported
+            await self.check(self.witness.choose())
+
     async def _have_countersigned(self) -> None:
-        if self._runtime.clock() >= self._check_at:
-            self._check_at = self._runtime.clock() + CHECK_S
-            with suppress(KeystoreError):  # writing fails too, and is reported
-                await self.check(self.witness.choose())
         if not await self.checkpoint():  # no other node was there
             self._checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
 
