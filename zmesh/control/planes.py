@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import hashlib
 import logging
 import os
+import socket
 import threading
 import time
 from collections import Counter
@@ -60,7 +63,6 @@ from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.certificates import decode_chain
 from zmesh.security.inventory import Inventory
-from zmesh.security.keys import FileLock, make_directory
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.state.strong.absence import VoterMemory
@@ -438,8 +440,7 @@ class CertificateRenewal:
 
 
 ENROL_TIMEOUT_S: Final = 15.0
-ENROLLING: Final = ".enrolling"  # the lock file in the home directory, while a process enrols
-ENROL_LOOK_S: Final = 0.02  # between two tries to take it
+ENROL_LOOK_S: Final = 0.02  # between two looks whether another process of this machine still enrols
 RENEW_TIMEOUT_S: Final = 5.0
 MAX_ASKED: Final = 4  # nodes that hold the authority, in each review
 
@@ -561,9 +562,7 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
         keystore = Keystore(config.home, config.mesh or invitation.mesh)
         if not config.client:
             keystore.check_key()  # before the invitation is used up
-        with contextlib.ExitStack() as stack:
-            if not keystore.is_member_by(invitation, now_ms()):
-                stack.enter_context(_turn_to_enrol(config.home, is_abandoned))
+        with _turn_to_enrol(config, is_abandoned):
             _enrol(keystore, invitation, config, is_abandoned)
     else:
         keystore = Keystore(config.home, config.mesh_name)
@@ -583,19 +582,20 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
 
 
 @contextlib.contextmanager
-def _turn_to_enrol(home: Path, is_abandoned: Callable[[], bool]) -> Iterator[None]:
+def _turn_to_enrol(config: NetworkConfig, is_abandoned: Callable[[], bool]) -> Iterator[None]:
     """A server's workers all start with one join string, which admits one set of keys: the first one uses it."""
-    make_directory(home)
-    lock, until = FileLock(home / ENROLLING), time.monotonic() + ENROL_TIMEOUT_S
-    while not (is_held := lock.try_acquire()) and time.monotonic() < until and not is_abandoned():
-        time.sleep(ENROL_LOOK_S)
-    try:
+    place = hashlib.blake2b(os.fsencode(f"{config.home.absolute()} {config.join}"), digest_size=16).hexdigest()
+    until = time.monotonic() + ENROL_TIMEOUT_S
+    with socket.socket(socket.AF_UNIX) as lock:  # an abstract name, since a failed enrolment leaves no file
+        while time.monotonic() < until and not is_abandoned():
+            try:
+                lock.bind(f"\0zmesh-enrol-{place}")
+                break
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    break
+            time.sleep(ENROL_LOOK_S)
         yield
-    finally:
-        if is_held:
-            with contextlib.suppress(OSError):
-                (home / ENROLLING).unlink()
-        lock.release()
 
 
 def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
