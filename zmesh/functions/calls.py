@@ -155,13 +155,18 @@ class BaseRemote:
         """``options`` are given for a second try, with a function that has just appeared."""
         if self._signature is None or isinstance(args, bytes):
             payload = await self._pack(args, kwargs)
-        else:  # the usual way, without a coroutine more
-            payload = self._pack_known(args, kwargs, ())
+        else:  # the usual way, without two calls more
+            try:
+                payload = self._signature.pack_arguments(args, kwargs)
+            except InvalidArguments as error:
+                error.is_of_call = True
+                raise
         agent = self._functions.agent
         if agent is None or SERVING.get() is not None:
             agent = self._functions.caller()
         try:
-            answer = await agent.request(to, payload, **(options or self._of_request))
+            given = options or self._of_request
+            answer = await (agent.request(to, payload, **given) if given else agent.request(to, payload))
         except NetworkError as error:
             if options is not None or (options := await self._once_served(error, to, self._of_request)) is None:
                 raise self._explained(error, to) from None

@@ -13,7 +13,7 @@ import re
 import sys
 import typing
 from collections import deque
-from collections.abc import Iterator, Mapping, MappingView
+from collections.abc import Callable, Iterator, Mapping, MappingView
 from contextlib import suppress
 from functools import lru_cache, partial
 from pathlib import PurePath
@@ -45,6 +45,7 @@ class Mismatch(Exception):
         self.path, self.problem = path, problem
 
 
+UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
 MISSING: Final = "missing"
 UNKNOWN: Final = "unknown"
 
@@ -155,6 +156,8 @@ class Reader:
         self._has_untyped_parts = _has_untyped_parts(msgspec.inspect.type_info(kind), set())
         self._json = msgspec.json.Decoder(kind, dec_hook=partial(_typed, as_json=True)).decode
         self._msgpack = msgspec.msgpack.Decoder(kind, dec_hook=_typed, ext_hook=self._extension).decode
+        # For the hot path: reads MessagePack, and raises ``UNREADABLE``. Then ``read`` says what is wrong.
+        self.quickly: Callable[[Payload], Any] = self.read if self._has_untyped_parts else self._msgpack
 
     def read(self, payload: Payload, *, as_json: bool = False) -> Any:
         """Raises ``Mismatch``."""

@@ -12,11 +12,13 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import asdict
 
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.encoding import (
     MISSING,
     UNKNOWN,
+    UNREADABLE,
     Mismatch,
     Payload,
     Reader,
@@ -123,7 +125,9 @@ class Signature:
         """Only what the caller passes is sent, so the server's defaults apply. Raises ``InvalidArguments``."""
         if not args:
             return pack_named(self.name, kwargs)
-        named = dict(zip(self._by_position, args, strict=False), **kwargs)
+        named = dict(zip(self._by_position, args))  # noqa: B905  # a keyword would double the time
+        if kwargs:
+            named.update(kwargs)
         if len(named) != len(args) + len(kwargs):
             for name in self._by_position[: len(args)]:
                 if name in kwargs:
@@ -134,6 +138,10 @@ class Signature:
 
     def read_result(self, payload: Payload) -> Any:
         """A result or an item. Raises ``HandlerFailed`` if it is not what the annotation promises."""
+        try:
+            return self._result.quickly(payload)
+        except UNREADABLE:
+            pass
         try:
             return self._result.read(payload)
         except Mismatch as error:
@@ -146,7 +154,11 @@ class Signature:
     def read_arguments(self, payload: Payload) -> dict[str, Any]:
         """The checked arguments, from MessagePack or JSON. Raises ``InvalidArguments``."""
         try:
-            return msgspec.structs.asdict(self._arguments.read(payload or b"{}", as_json=is_json(payload)))
+            return asdict(self._arguments.quickly(payload))  # no JSON is a MessagePack map
+        except UNREADABLE:
+            pass
+        try:
+            return asdict(self._arguments.read(payload or b"{}", as_json=is_json(payload)))
         except Mismatch as error:
             path, problem = error.path, error.problem
         if not path:
