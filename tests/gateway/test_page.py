@@ -79,7 +79,8 @@ def test_a_node_that_comes_and_goes_is_shown(served: Served, page: Page) -> None
         expect(page.locator("#summary")).to_contain_text("2 nodes")
         node.type("maintenance on")
         expect(second).to_have_attribute("data-state", "maintenance")
-        node.interrupt_until_it_ends()
+        node.signal(signal.SIGINT)  # a second one would end it before its goodbye on a busy machine
+        node.wait()
     expect(second).to_have_attribute("data-state", "left")
     expect(page.locator("#summary")).to_contain_text("1 node,")
     with start_node(served.home, "--name", "desk/2") as node:
