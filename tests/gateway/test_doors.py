@@ -120,9 +120,10 @@ OTHER_COMMANDS = {
     "backup, restore, audit follow, audit export, authority recovery, authority restore",
     "concern only this node": "leave, dead-letters, replay, purge, maintenance, ready, help, quit",
     "show the mesh": "functions, members, machines, agents, "
-    "events, ping, authority list, raft status, policy show, policy explain",
+    "events, ping, authority list, raft status, policy show, policy explain, "
+    "policy history, policy diff",
     "need a share in the authority": "invite, admit, role, revoke, reinstate, authority give, authority take, "
-    "policy apply, policy observe, policy remove",
+    "policy apply, policy observe, policy undo, policy remove",
     "are decided by the nodes that they ask": "why, doctor, drain, bench, losses, top, report, audit verify, "
     "audit search, audit accept, raft snapshot, raft transfer, raft add, raft remove, raft auto",
     "is a door itself": "mcp",

@@ -470,9 +470,19 @@ class AntiEntropy:
     """A node's copies of shards. Every input returns effects, to be carried out in order."""
 
     def __init__(
-        self, node: str, replica: str, settings: AntiEntropySettings = DEFAULTS, *, is_ephemeral: bool = False
+        self,
+        node: str,
+        replica: str,
+        settings: AntiEntropySettings = DEFAULTS,
+        *,
+        is_ephemeral: bool = False,
+        may_forward: Callable[[str], bool] = lambda _node: True,
     ) -> None:
-        """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica`` to another one."""
+        """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica`` to another one.
+
+        ``may_forward`` tells the holders whose forwarded writes others accept: an observer prefers them as its home.
+        """
+        self._may_forward = may_forward
         self.node = node
         self.copies: dict[int, Copy] = {}
         self._settings = settings
@@ -963,12 +973,13 @@ class AntiEntropy:
             self._leave_home(copy)
             return
         observe = Observe(copy.number, self._is_ephemeral and not copy.shard.last_counter and not copy.free_replicas)
-        if copy.home in copy.holders and copy.home in self._connected:
+        there = [node for node in copy.holders if node in self._connected]
+        there = list(filter(self._may_forward, there)) or there
+        if copy.home in there:
             if is_reminder:
                 self._send(copy.home, observe)
             return
         self._leave_home(copy)
-        there = [node for node in copy.holders if node in self._connected]
         if there:
             copy.home = there[(copy.turn + copy.number) % len(there)]
             self._send(copy.home, observe)

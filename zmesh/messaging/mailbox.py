@@ -48,7 +48,8 @@ from zmesh.messaging.requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AG
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import Tracing
 from zmesh.model import AgentMessage, Overflow
-from zmesh.security.access import explain_refused_message
+from zmesh.security.access import explain_refusal, explain_refused_message
+from zmesh.security.policy.rules import Act
 from zmesh.statistics import Counters
 from zmesh.wire.data import Kind, PaceNote, RefusalNote, Run, decode_credit, decode_watch
 from zmesh.wire.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES
@@ -984,7 +985,8 @@ class FailureReporter:
     def refused(self, batch: Batch) -> int:
         """Report a batch that the policy no longer allows. Returns how many messages it had."""
         rest = list(batch.messages)
-        text = explain_refused_message(rest[0].sender_node or "", self._agent_id)
+        who, group = rest[0].sender_node or "", rest[0].group
+        text = explain_refusal(who, Act.PUBLISH, group) if group else explain_refused_message(who, self._agent_id)
         if not batch.is_durable:  # a durable message goes back to the journal, which judges it
             self._lose(LossCause.REFUSED, rest, text)
         for message in rest:

@@ -217,7 +217,8 @@ class WeakStore:
             self._disk = await self._open_disk(self._storage)
         # a node that wrongly believes to be alone would hold all shards, and send its writes to no other node
         await self._others_met()
-        machine = AntiEntropy(self._own, self._disk.replica, is_ephemeral=self._disk.is_ephemeral)
+        disk = self._disk
+        machine = AntiEntropy(self._own, disk.replica, is_ephemeral=disk.is_ephemeral, may_forward=self.guard.may_keep)
         machine.restore(self._disk.shards, self._disk.last_counters)
         self._incomplete.add(self._disk.incomplete)
         self._history = DiskHistory(self._own, self._disk, self.wall_ms)
