@@ -212,7 +212,7 @@ class AgentNetwork:
     @overload
     def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
     @overload
-    def remote(
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
         function: Callable[Concatenate[_NoContext, ...], AsyncIterator[R] | Iterator[R]],
         /,
@@ -230,7 +230,7 @@ class AgentNetwork:
         self, function: Callable[Concatenate[_NoContext, ...], R], /, **options: Unpack[CallOptions]
     ) -> Remote[..., R]: ...
     @overload
-    def remote(
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
         function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
         /,
@@ -245,11 +245,13 @@ class AgentNetwork:
         self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
-    def remote(
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
         self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
     ) -> RemoteStream[P, R]: ...
     @overload
-    def remote(self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]) -> RemoteStream[P, R]: ...
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
     @overload
     def remote(
         self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]

@@ -72,7 +72,7 @@ class BlockingClient:
     @overload
     def remote(self, function: str, /, **options: Unpack[CallOptions]) -> BlockingNamedRemote: ...
     @overload
-    def remote(
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
         function: Callable[Concatenate[_NoContext, ...], AsyncIterator[R] | Iterator[R]],
         /,
@@ -90,7 +90,7 @@ class BlockingClient:
         self, function: Callable[Concatenate[_NoContext, ...], R], /, **options: Unpack[CallOptions]
     ) -> BlockingRemote[..., R]: ...
     @overload
-    def remote(
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
         function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
         /,
@@ -105,11 +105,11 @@ class BlockingClient:
         self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
     ) -> BlockingRemote[P, R]: ...
     @overload
-    def remote(
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
         self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
     ) -> BlockingRemoteStream[P, R]: ...
     @overload
-    def remote(
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
         self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]
     ) -> BlockingRemoteStream[P, R]: ...
     @overload
