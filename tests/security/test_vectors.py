@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import cast
 
 import msgpack
+import msgspec
 import pytest
 from nacl.public import PrivateKey, SealedBox
 from nacl.secret import SecretBox
@@ -17,6 +18,7 @@ from nacl.signing import VerifyKey
 
 from zmesh.core.trust import Certificate
 from zmesh.security import Invitation, NodeKeys, Verifier, fingerprint_of, make_request, parse_join_string
+from zmesh.security.amendments import Amendment
 from zmesh.security.audit_check import read_checkpoint
 from zmesh.security.certificates import encode_chain, make_join_string, sign
 from zmesh.security.keys import curve_public_of, mesh_id_of, signing_public_of, z85_decode, z85_encode
@@ -179,3 +181,8 @@ def test_a_checkpoint_of_an_audit_log_is_signed_as_the_page_says(vectors: dict[s
     assert msgpack.unpackb(body) == [vectors["mesh_id"], "desk/2", "0f" * 16, 42, "a0" * 32, "desk", START + 2000]
     read = read_checkpoint(data, vectors["mesh_id"], raw(vectors, "authority_public"))
     assert (read.node, read.number, read.witness) == ("desk/2", 42, "desk")
+
+
+def test_an_amendment_has_the_content_and_the_subject_of_the_page(vectors: dict[str, str]) -> None:
+    amendment = msgspec.msgpack.decode(raw(vectors, "amendment_content"), type=Amendment)
+    assert (amendment.roles, amendment.subject) == (("guest",), raw(vectors, "amendment_subject"))
