@@ -45,6 +45,7 @@ NOT_NOTED: Final = {
 SHOWN: Final = (
     "node",
     "file",
+    "version",
     "to",
     "letters",
     "name",

@@ -161,7 +161,7 @@ async def put_in_force(
     except zmesh.security.PolicyError as error:
         raise zmesh.security.PolicyError(name, error.problems) from None
     now = status.observed_text if observe else _in_force(status)
-    if bool(now) != bool(text) or not text.decode("utf-8-sig").startswith(now):
+    if status.number != before.number and (bool(now) != bool(text) or not text.decode("utf-8-sig").startswith(now)):
         raise NetworkError(
             "another machine has changed the policy meanwhile: look at 'zmesh policy history', and try again"
         )

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from tests.testing.directed import directed, knows
-from zmesh import ConsistencyLevel
+from zmesh.core.anti_entropy import AntiEntropy
+from zmesh.core.crdt import SHARDS
 from zmesh.state.weak_guard import HAND_OVER_S
 from zmesh.testing.storage import SimulatedMember, SimulatedShardsDisk
 
@@ -103,18 +104,17 @@ async def test_a_write_that_may_not_be_read_back_outlasts_a_restart_until_a_hold
         await phone.start()
 
 
-@pytest.mark.slow
-@directed
-async def test_a_node_gets_its_copies_from_a_holder_that_may_still_store_them(mesh):
-    hub, *_ = [await mesh.node(name) for name in ("hub", "old", "older")]
-    await hub.call(hub.network.state.put, "first", b"", consistency=ConsistencyLevel.QUORUM)
-    await hub.call(hub.network.apply_policy, HUB)
-    phone = await mesh.node("phone")
-    await hub.call(hub.network.apply_policy, GUEST)
-    await put(phone, ["drop.first"])
-    await asyncio.sleep(1.0)  # until it is connected to all holders
-    await put(phone, dropped := [f"drop.{number}" for number in range(20)])
-    await mesh.until(lambda: on_disk(hub) >= set(dropped) and not on_disk(phone), 8.0, "the hub has them")
+def test_an_observer_leaves_a_home_that_may_no_longer_store_everything():
+    keepers = {"old", "hub"}
+    machine = AntiEntropy("phone", "phone~1", may_forward=keepers.__contains__)
+    machine.place(0.0, 1, [("old", "hub")] * SHARDS)
+    machine.connected(0.0, "old")
+    machine.observe(0)
+    machine.connected(0.0, "hub")
+    assert machine.copies[0].home == "old"
+    keepers.remove("old")
+    machine.handle_timeout(0.0)
+    assert machine.copies[0].home == "hub"
 
 
 @directed

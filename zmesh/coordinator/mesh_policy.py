@@ -189,11 +189,15 @@ class MeshPolicy:
         )
 
     async def wait_until_everywhere(self, number: int, timeout_s: float) -> PolicyStatus:
-        """Wait until this policy is in force on all nodes that enforce policies, for ``timeout_s`` at most."""
+        """Wait until this policy is in force on all nodes that enforce policies, for ``timeout_s`` at most.
+
+        This node is waited for as long as it reads a large policy: the status would be that of the previous one.
+        """
         until = self._runtime.clock() + timeout_s
         while True:
             status = await self.status()
-            if (status.number >= number and not status.missing) or self._runtime.clock() >= until:
+            is_late = self._runtime.clock() >= until and self._to_read is None
+            if (status.number >= number and not status.missing) or is_late:
                 return status
             await asyncio.sleep(POLL_S)
 
