@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from math import inf
@@ -209,9 +210,14 @@ class Agent:
             timeout_s = requester.requests.within_deadline(timeout_s)
         if type(payload) is not bytes or len(payload) > self._most_bytes:
             payload = checked_payload(payload, self._most_bytes)
-        if type(to) is int:
-            answer = requester.ask(to, payload, terms, timeout_s, on_progress)
-        elif isinstance(to, Capability):
+        is_followed = on_progress is not None or terms.idle_s < inf
+        if type(to) is int and not is_followed and (request := requester.open_at_once(to, payload, terms, timeout_s)):
+            try:  # all that ``ask`` would do here, whose coroutine costs a twentieth of a request
+                return await request.future
+            except CancelledError:
+                requester.requests.give_up(request)
+                raise
+        if isinstance(to, Capability):
             checked_capability(to.name)
             answer = requester.ask_any(to, payload, terms, timeout_s, on_progress)
         else:

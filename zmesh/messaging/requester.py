@@ -131,22 +131,11 @@ class Requester:
         followed = request = has_failed = None
         if on_progress is not None or terms.idle_s < inf:
             followed = FollowedRequest(self.requests.clock() + timeout_s, terms.idle_s, on_progress, None, timeout_s)
-        ttl_ms, least_s, most_s = self._ttl
-        route = self.routes.get((to, terms, ttl_ms))
         was_probe = chosen is not None and self.router.begin(chosen)
         try:
-            if (
-                route is None
-                or not least_s < timeout_s <= most_s
-                or (outbox := route.outbox).budget <= 0
-                or outbox.full_mailboxes
-                or len(data) > INLINE_BYTES
-                or self._tracing.is_on
-            ):
+            request = self.open_at_once(to, data, terms, timeout_s, followed)
+            if request is None:
                 request = await self.open(to, data, terms, timeout_s, followed)
-            else:  # ``open`` would do no more than this
-                request = self.requests.expect(route, timeout_s, followed)
-                outbox.add_request(request, data)
             answer = await request.future
             has_failed = False
         except CancelledError:
@@ -162,6 +151,21 @@ class Requester:
             if chosen is not None:
                 self.router.ended(chosen, has_failed, was_probe=was_probe)
         return answer
+
+    def open_at_once(
+        self, to: int, data: bytes, terms: Terms, timeout_s: float, followed: FollowedRequest | None = None
+    ) -> OpenRequest | None:
+        """What ``open`` does if the route is cached and nothing makes the request wait; else None."""
+        ttl_ms, least_s, most_s = self._ttl
+        route = self.routes.get((to, terms, ttl_ms))
+        if route is None or not least_s < timeout_s <= most_s or self._tracing.is_on:
+            return None
+        outbox = route.outbox
+        if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES:
+            return None
+        request = self.requests.expect(route, timeout_s, followed)
+        outbox.add_request(request, data)
+        return request
 
     async def open(
         self, to: int, data: bytes, terms: Terms, timeout_s: float, followed: FollowedRequest | None
