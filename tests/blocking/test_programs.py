@@ -92,8 +92,9 @@ def test_forked_workers_join_once_each_and_leave(worker):
 @pytest.mark.slow
 def test_a_blocked_node_does_not_keep_the_program_from_ending(worker):
     program = """
-        import threading
+        import asyncio, threading
 
+        mesh.run(lambda _: [asyncio.get_running_loop().run_in_executor(None, threading.Event().wait)])
         has_begun = threading.Event()
         block = lambda _: (has_begun.set(), threading.Event().wait())
         threading.Thread(target=mesh.run, args=(block,), daemon=True).start()

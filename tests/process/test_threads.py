@@ -57,7 +57,7 @@ def test_work_is_done_once_when_no_thread_can_start(monkeypatch):
 def test_no_part_of_a_node_relies_on_a_pool():
     root = Path(zmesh.__file__).parent
     programs = ("gateway", "testing", "tools")  # their main thread outlives them
-    pools = re.compile(r"asyncio\.to_thread\((?!\.\.\.)|\.run_in_executor\(|ThreadPoolExecutor|await .*\.getaddrinfo\(")
+    pools = re.compile(r"asyncio\.to_thread\((?!\.\.\.)|\.run_in_executor\(|PoolExecutor\(|await .*\.getaddrinfo\(")
     files = [path for path in (*root.rglob("*.py"), *root.glob("patterns/*.py")) if path != root / "process/threads.py"]
     found = [path for path in files if path.parent.name not in programs and pools.search(path.read_text("utf-8"))]
     assert not found, "use zmesh.process.threads: Python closes pools before atexit functions run"

@@ -18,7 +18,7 @@ from zmesh.errors import NotJoined, UsageError
 from zmesh.lazy import load
 from zmesh.network import AgentNetwork
 from zmesh.process.loop import loop_factory
-from zmesh.process.threads import new_runner
+from zmesh.process.threads import new_runner, use_daemon_threads
 
 CLOSE_S: Final = 10.0  # for leaving in order at ``close``: twice what a node waits for acknowledgements
 EXIT_S: Final = 2.0  # the same when the program ends
@@ -91,6 +91,7 @@ class NodeThread(Bridge):
 
     async def _live(self) -> None:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        use_daemon_threads(loop)
         self._stay = None if task is None else (loop, task)
         try:
             if not self.is_ended:

@@ -21,6 +21,7 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.dispatcher import Questions
 from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
+from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import (
     ALLOWS,
@@ -112,8 +113,8 @@ class MeshPolicy:
     async def _read_newest(self) -> None:
         try:
             while (order := self._to_read) is not None:
-                texts = await asyncio.to_thread(texts_of, order)
-                read = await asyncio.to_thread(_read, texts)
+                texts = await in_thread(texts_of, order)
+                read = await in_thread(_read, texts)
                 if order is self._to_read:
                     self._to_read = None
                     self._install(order, texts, read)
@@ -240,8 +241,8 @@ class MeshPolicy:
 
     async def history(self) -> list[PolicyOrder]:
         """See ``AgentNetwork.policy_history``."""
-        rulings, own = await asyncio.to_thread(self._refreshed), self._runtime.node_id
-        orders = await asyncio.to_thread(_orders_in, rulings, None)
+        rulings, own = await in_thread(self._refreshed), self._runtime.node_id
+        orders = await in_thread(_orders_in, rulings, None)
         records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
         nodes = {machine_of(each.node_id): each.node_id for each in records}  # one of each machine
         asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
@@ -253,9 +254,9 @@ class MeshPolicy:
                 if number not in orders:
                     if (said := await self._report_of(node_id, partial(AskPolicy, wanted=number))) is None:
                         break
-                    orders |= await asyncio.to_thread(_orders_in, rulings, said.wanted)
+                    orders |= await in_thread(_orders_in, rulings, said.wanted)
         newest = rulings.policy.order.number if rulings.policy is not None else 0
-        return await asyncio.to_thread(changes_among, [order for order in orders.values() if order.number <= newest])
+        return await in_thread(changes_among, [order for order in orders.values() if order.number <= newest])
 
     def _refreshed(self) -> Rulings:
         rulings = self._rulings()
@@ -268,7 +269,7 @@ class MeshPolicy:
             return history.numbers(), history.signed(note.wanted)
 
         with suppress(NetworkError):  # the files cannot be read: other machines are asked too
-            numbers, wanted = await asyncio.to_thread(read)
+            numbers, wanted = await in_thread(read)
             if outbox.closed is None:
                 outbox.append_note(PolicyReport(note.ticket, self._own().number, history=numbers, wanted=wanted))
 

@@ -11,12 +11,14 @@ import contextlib
 import contextvars
 import socket
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+POOL_THREADS: Final = 32  # as many as a pool of Python has at most
 
 
 async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -39,19 +41,48 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) 
 def apart(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:
     """Start work on a daemon thread. If there can be no new thread, it is done when this returns."""
     result: Future[T] = Future()
-
-    def run() -> None:
-        if result.set_running_or_notify_cancel():
-            try:
-                result.set_result(work())
-            except BaseException as error:  # noqa: BLE001 - it is for whoever waits for the result
-                result.set_exception(error)
-
     try:
-        threading.Thread(target=run, name=name, daemon=True).start()
+        threading.Thread(target=_fulfil, args=(result, work), name=name, daemon=True).start()
     except RuntimeError:
-        run()
+        _fulfil(result, work)
     return result
+
+
+def _fulfil(result: Future[T], work: Callable[[], T]) -> None:
+    if result.set_running_or_notify_cancel():
+        try:
+            result.set_result(work())
+        except BaseException as error:  # noqa: BLE001 - it is for whoever waits for the result
+            result.set_exception(error)
+
+
+def use_daemon_threads(loop: asyncio.AbstractEventLoop) -> None:
+    """Give a background loop a pool that Python neither closes nor waits for when the main thread ends."""
+    try:
+        from concurrent.futures import ThreadPoolExecutor  # asyncio takes no other class
+    except RuntimeError:  # the main thread has ended, and ``in_thread`` does without a pool
+        return
+    jobs: deque[Callable[[], None]] = deque()
+    places = threading.Semaphore(POOL_THREADS)
+
+    def work() -> None:
+        while True:
+            with contextlib.suppress(IndexError):  # no job is left
+                while True:
+                    jobs.popleft()()
+            places.release()
+            if not (jobs and places.acquire(blocking=False)):
+                return
+
+    class DaemonPool(ThreadPoolExecutor):
+        def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+            result: Future[T] = Future()
+            jobs.append(lambda: _fulfil(result, lambda: fn(*args, **kwargs)))
+            if places.acquire(blocking=False):
+                apart(work)
+            return result
+
+    loop.set_default_executor(DaemonPool())
 
 
 async def look_up(host: str, port: int | None, **options: int) -> Sequence[tuple[Any, ...]]:
