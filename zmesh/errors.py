@@ -193,7 +193,7 @@ class HandlerFailed(PeerError):
         self.error_text = error_text  # its text, up to 4,096 characters
         self.agent_id = agent_id  # the id of the handler's agent
         self.is_expected = is_expected  # the function lists the error in ``raises``, so it counts against no agent
-        self._details = b""  # those of ``ExpectedError``
+        self.details = b""  # of an expected error: its classes and attributes, as docs/spec/14-functions.md says
 
     def __reduce__(self) -> tuple[type[HandlerFailed], tuple[str, str, int | None, bool]]:
         return type(self), (self.error_type, self.error_text, self.agent_id, self.is_expected)

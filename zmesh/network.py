@@ -76,7 +76,12 @@ class Context(CallContext):
 
     def __init__(self, network: AgentNetwork, message: ReceivedMessage, threads: Threads) -> None:
         super().__init__(message, threads)
-        self.network = network  # that serves the function; its calls end with the deadline of this one
+        self._network = network
+
+    @property
+    def network(self) -> AgentNetwork:
+        """The network that serves the function. Calls made through it end no later than this one."""
+        return self._network
 
 
 class _NoContext:

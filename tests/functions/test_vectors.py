@@ -25,7 +25,7 @@ async def test_a_function_answers_as_the_page_says(mesh):
         try:
             answer = await agent.request(served.agent_id, payload)
         except zmesh.HandlerFailed as failure:
-            return {"failure": msgpack.packb([f"expected:{failure.error_type}", failure.error_text, failure._details])}
+            return {"failure": msgpack.packb([f"expected:{failure.error_type}", failure.error_text, failure.details])}
         if payload == b"?":
             return {"answer": answer.payload, "hash": served.metadata["function"]}
         return {"answer": answer.payload, "items": [item async for item in agent.stream(served.agent_id, payload)]}
@@ -50,6 +50,6 @@ async def test_a_function_answers_as_the_page_says(mesh):
 )
 def test_details_cannot_choose_a_class_that_is_not_listed(details):
     failure = zmesh.HandlerFailed("LookupError", "no tea", is_expected=True)
-    failure._details = details
+    failure.details = details
     error = own_error(failure, (LookupError,))
     assert (type(error), str(error), callable(error.with_traceback)) == (LookupError, "no tea", True)

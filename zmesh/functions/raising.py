@@ -48,7 +48,7 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
     if not failure.is_expected:
         return failure
     try:
-        details = msgspec.msgpack.decode(failure._details, type=Details)
+        details = msgspec.msgpack.decode(failure.details, type=Details)
     except (msgspec.MsgspecError, ValueError):  # a worker in another language need not send any
         details = Details([])
     for kind in _matching(listed, [*details.classes[:MAX_CLASSES], ("", failure.error_type)]):

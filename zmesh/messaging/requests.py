@@ -378,7 +378,7 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
     is_expected = error_type.startswith(EXPECTED)
     failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
     if is_expected:
-        failure._details = failure_details(reply.payload)
+        failure.details = failure_details(reply.payload)
     return failure
 
 
