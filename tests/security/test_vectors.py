@@ -46,7 +46,7 @@ def keys(vectors: dict[str, str], owner: str) -> NodeKeys:
 
 
 def test_the_page_has_every_vector(vectors: dict[str, str]) -> None:
-    assert len(vectors) == 20
+    assert len(vectors) == 22
 
 
 def test_derived_keys_and_names(vectors: dict[str, str]) -> None:

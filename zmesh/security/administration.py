@@ -191,13 +191,13 @@ class Administration:
         return self._withdraw(known, outcome, now_ms)
 
     def _records(self, now_ms: int) -> InventoryRecords:
-        return self._inventory.records(now_ms) if self._inventory is not None else InventoryRecords()
+        return self._inventory._records(now_ms) if self._inventory is not None else InventoryRecords()
 
     def _invitations(self, records: InventoryRecords, now_ms: int) -> list[InvitationStatus]:
         if self._inventory is None:
             return []
         users = users_by_label(records)
-        return [self._inventory.status_of(each, users.get(each.label, []), now_ms) for each in records.invitations]
+        return [self._inventory._status_of(each, users.get(each.label, []), now_ms) for each in records.invitations]
 
     # -- roles ---------------------------------------------------------------------------------------------------------
 
@@ -243,7 +243,7 @@ class Administration:
         if name in self._own:
             raise UsageError(f"{name} is this machine, which has the founding key: it needs no share")
         verified = member.verified
-        roles = self._rulings.role_changes().given.get(member.machine.holder)
+        roles = self._rulings._role_changes().given.get(member.machine.holder)
         certificate = self._authority.give_share(
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
         )

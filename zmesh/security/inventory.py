@@ -93,7 +93,7 @@ class Inventory:
     def __init__(
         self, directory: Path, rulings: Rulings, own: Callable[[], Mapping[str, bytes]], *, is_founding: bool
     ) -> None:
-        self.rulings = rulings
+        self.rulings = rulings  # those of this machine, as they were when this object was made
         self._read_own = own
         self._file = InventoryFile(directory)
         self._ledger = AuthorityStore(directory / "authority")
@@ -111,7 +111,7 @@ class Inventory:
         holders = {each.name for each in rulings if each.standing is Standing.AUTHORITY}
         return {each.name for each in rulings if each.name} - holders - set(self.own if self._is_founding else ())
 
-    def records(self, now_ms: int) -> InventoryRecords:
+    def _records(self, now_ms: int) -> InventoryRecords:
         """All that this machine knows."""
         first = next(iter(self.own), "")
         issued = self._ledger.read().entries()
@@ -144,7 +144,7 @@ class Inventory:
 
     def listing(self, now_ms: int, *, warns: bool = True) -> InventoryListing:
         """The machines and the invitations. Warnings take the time to read the policy."""
-        records, changes = self.records(now_ms), self.rulings.role_changes()
+        records, changes = self._records(now_ms), self.rulings._role_changes()
         machines = [self._machine(entry, changes) for entry in records.machines]
         if warns and any(each.roles for each in machines):
             named = named_roles(self.rulings)
@@ -154,7 +154,7 @@ class Inventory:
             ]
         machines += self._only_revoked(records, machines)
         users = users_by_label(records)
-        invitations = tuple(self.status_of(each, users.get(each.label, []), now_ms) for each in records.invitations)
+        invitations = tuple(self._status_of(each, users.get(each.label, []), now_ms) for each in records.invitations)
         return InventoryListing(tuple(sorted(machines, key=lambda each: each.name)), invitations)
 
     def alone(self, now_ms: int, why: str) -> InventoryListing:
@@ -217,7 +217,7 @@ class Inventory:
             if ruling.standing is Standing.REVOKED and not is_listed:
                 yield Machine(name=ruling.name, fingerprint=key, is_revoked=True)
 
-    def status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
+    def _status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
         """An invitation as people see it. ``users`` have joined with it."""
         is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(each, self.rulings) for each in users)
         is_withdrawn = is_withdrawn or entry.by in self._former_holders
@@ -238,7 +238,7 @@ class Inventory:
 
     def page(self, authority: Authority, first: int, now_ms: int) -> tuple[bytes, int]:
         """The signed entries from this index on, as many as fit. Also returns the next index, or 0 at the end."""
-        records = self.records(now_ms)
+        records = self._records(now_ms)
         entries: list[MachineEntry | InvitationEntry] = [*records.machines, *records.invitations]
         end, room = first, PAGE_BYTES
         while end < len(entries) and (room := room - len(msgspec.msgpack.encode(entries[end]))) >= 0:
