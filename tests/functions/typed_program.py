@@ -71,3 +71,22 @@ async def main(network: zmesh.AgentNetwork) -> None:
     await network.remote(plan)(subject="tides")  # type: ignore[call-arg]  # another name
     await network.remote(embed).all(5)  # type: ignore[arg-type]  # a number
     network.remote(count)("3")  # type: ignore[arg-type]  # a text
+
+
+async def ping(network: zmesh.AgentNetwork, name: str) -> float:
+    return await network.ping(name)
+
+
+def without_asyncio(mesh: zmesh.BlockingClient) -> None:
+    assert_type(mesh.remote(summarize, timeout_s=5)("a", max_words=3), str)
+    assert_type(mesh.remote(embed)("a"), list[float])
+    assert_type(mesh.remote(plan)("a"), int)
+    assert_type(mesh.remote(keep)(1), bool)
+    assert_type(next(mesh.remote(write)("the sea")), str)
+    assert_type(list(mesh.remote(count).map([1])), list[list[int]])
+    assert_type(mesh.remote(summarize).all("a"), dict[str, str | Exception])
+    assert_type(mesh.run(ping, "desk"), float)
+    assert_type(mesh.run(lambda network: network.node_id), str)
+    mesh.remote("summarize")(text="a")
+    mesh.remote(summarize)("a", max_words="3")  # type: ignore[arg-type]  # a text
+    mesh.remote(count)(m=3)  # type: ignore[call-arg]  # another name
