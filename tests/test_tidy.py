@@ -42,6 +42,7 @@ AWAITED_TASKS = {
     "zmesh/gateway/events.py": 3,
     "zmesh/gateway/functions.py": 1,
     "zmesh/gateway/live.py": 1,
+    "zmesh/gateway/rights.py": 1,
     "zmesh/gateway/websocket.py": 1,
     "zmesh/messaging/attempts.py": 1,
     "zmesh/messaging/handlers.py": 2,

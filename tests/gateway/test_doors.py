@@ -434,6 +434,22 @@ async def test_capabilities_are_offered_whenever_they_are_allowed(desk):
 
 
 @at_desk
+async def test_who_watches_the_registry_is_told_of_functions_that_a_policy_shows_or_hides(desk):
+    await prepare(desk)
+    await desk.network.apply_policy(policy("guest", ["ask shout"]))
+    client = await Client(desk).begin(token=desk.token(roles=["guest"]))
+    await client.send(op="presence", id=1)
+    for rights, expected in (
+        (["ask shout"], []),
+        (["ask slower"], ["agent_added"]),
+        (["ask shout"], ["agent_removed"]),
+    ):
+        await desk.network.apply_policy(policy("guest", rights))
+        await asyncio.sleep(MOMENT_S)
+        assert [op["kind"] for op in await client.so_far() if "slower" in repr(op)] == expected
+
+
+@at_desk
 async def test_a_session_that_is_resumed_gets_nothing_that_was_forbidden_meanwhile(desk):
     chair, token = await desk.network.register_agent(), desk.token(roles=["guest"])
     client = await Client(desk).begin(token=token)

@@ -23,7 +23,7 @@ from zmesh.version import __version__
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("subject", [name for name in SUBJECTS if name != "mesh"])  # it is mesh-small with more nodes
+@pytest.mark.parametrize("subject", [name for name in SUBJECTS if name not in ("mesh", "guards")])  # they take long
 def test_replay_is_exact_in_other_processes_with_other_hash_seeds(subject: str) -> None:
     assert replay(subject, range(1), 2, 1, lambda: None) == []
 

@@ -917,6 +917,8 @@ MAX_TOPICS_FOR_PEERS: Final = 10_000  # peers choose how many they subscribe to
 SPARE_TOPICS: Final = 5000  # new topics between two searches for unused ones
 MAX_PAST_TOPICS: Final = 20_000  # as many as a subscriber may still know of (MAX_TOPICS_PER_PEER)
 MAX_PATTERNS_PER_NODE: Final = 1_000  # each is matched with every new name, and a peer chooses how many there are
+MAX_GRANTED: Final = 100  # groups that are remembered for each node's socket; more count as all groups
+MAX_GRANTED_NODES: Final = 10_000  # then the oldest is cut off, and subscribes again if it is still there
 LAG_REVIEW_S: Final = 1.0
 NOTHING_PUBLISHED: Final = 1  # the next number of a pattern's own topic, for ever
 FROM_SUBSCRIBERS: Final = (
@@ -960,6 +962,8 @@ class Publisher:
         self._behind: dict[PublishedTopic, None] = {}  # topics of which some subscriber may lack messages
         self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
         self._forbidden: dict[str, dict[str, None]] = {}  # by node: groups and patterns that a policy has taken from it
+        # By node: what the socket may be sending to it. That outlasts the node's place among a topic's subscribers.
+        self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._review_at = 0.0
 
@@ -1062,6 +1066,8 @@ class Publisher:
             return False
         if not self._may_subscribe(node_id, group):
             return False
+        if group is not None:
+            self._note_granted(node_id, group)
         if topic[0] == PATTERN:
             if self._subscribe_pattern(node_id, group or ""):
                 self._confirm_pattern(node_id, topic)
@@ -1076,6 +1082,28 @@ class Publisher:
             if topic == BROADCAST_TOPIC:
                 self.stop_expecting(node_id)
         return True
+
+    def _note_granted(self, node_id: str, group: str) -> None:
+        groups = self._granted.setdefault(node_id, {})
+        groups[group if group in groups or len(groups) < MAX_GRANTED else ">"] = None
+        if len(self._granted) > MAX_GRANTED_NODES:
+            self._cut(next(iter(self._granted)))
+
+    def _granted_too_much(self) -> list[str]:
+        """The nodes whose sockets may still get a forbidden group. They may have left it, so nothing is counted."""
+        access = self._runtime.access
+        if (policy := access.enforced) is None:
+            return []
+        return [
+            node_id
+            for node_id, groups in self._granted.items()
+            if not all(policy.find(access.actor_of(node_id), Act.SUBSCRIBE, group) for group in groups)
+        ]
+
+    def _cut(self, node_id: str) -> None:
+        """The node reconnects, and subscribes to everything again."""
+        self._granted.pop(node_id, None)
+        self._outlet.cut(node_id)
 
     def _may_subscribe(self, node_id: str, group: str | None) -> bool:
         """Whether a peer may subscribe to a group, or to all groups of a pattern. Broadcasts are for everybody."""
@@ -1101,8 +1129,8 @@ class Publisher:
                 ended.append((node_id, pattern))
         for node_id, group in ended:
             changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
-        for node_id in changed:
-            self._outlet.cut(node_id)  # it reconnects, and subscribes to everything again
+        for node_id in changed | dict.fromkeys(self._granted_too_much()):
+            self._cut(node_id)
 
     def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
         """Report a message that this node has published. Returns None if the id is not of such a message."""
