@@ -5,8 +5,9 @@
 To extend the HTTP API, write an ``operation`` (``operations.py``). For other routes, write a module with a list
 ``routes`` of Starlette routes, and add it to ``ROUTES`` in ``application.py``. In both cases, handlers are only called
 for requests with a valid token. ``caller_of(request)`` returns the caller, whose ``check(act, target)`` raises
-``Refused`` if the token does not allow the act. ``gateway_of(request)`` has the network. A ``NetworkError`` that a
-handler raises becomes an error response with its text.
+``Refused`` if the token does not allow the act; the request is interrupted if that changes later (``rights.py``).
+``gateway_of(request)`` has the network. A ``NetworkError`` that a handler raises becomes an error response with its
+text. Each route needs a row in ``tests/gateway/test_doors.py``.
 
 Public pages and scripts go into a list ``open_routes``. So do WebSockets, because browsers cannot send their token in a
 header: ``gateway_of(socket).caller(token)`` returns the owner of a token.
