@@ -120,7 +120,8 @@ def sources():
 
 def violations():
     """The first argument of each ``ProtocolViolation``, except those about checkpoints, which are only logged."""
-    texts = (text for path, text in sources().items() if path.name not in ("errors.py", "audit_check.py"))
+    only_logged = ("errors.py", "audit_check.py", "audit_beginning.py")
+    texts = (text for path, text in sources().items() if path.name not in only_logged)
     return {ast.literal_eval(word) for text in texts for word in re.findall(r"ProtocolViolation\(\s*([^,)]+)", text)}
 
 
