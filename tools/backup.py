@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from zmesh.config import ASIDE, user_path
+from zmesh.errors import UsageError
 from zmesh.tools.console import Report
 from zmesh.tools.options import Argument, ClientChoice, disk_command
 from zmesh.tools.output import clock_time
@@ -22,10 +23,19 @@ if TYPE_CHECKING:
 NAMED_TOKENS: Final = 20
 
 
+def _backup_path(word: str) -> Path:
+    if word == "-":
+        raise UsageError("a backup is read twice, to check it, so it cannot go through a pipe: name a file")
+    return user_path(word)
+
+
+FILE: Final = Argument("file", "the backup", "FILE", _backup_path)
+
+
 @disk_command(
     "backup",
     "copy all that this machine stores to a new file, also while its nodes run",
-    Argument("file", "the backup", "FILE", user_path),
+    FILE,
 )
 def back_up(choice: ClientChoice, file: Path) -> list[Report]:
     from zmesh.upkeep.backup import back_up_machine  # slow to import
@@ -50,7 +60,7 @@ def back_up(choice: ClientChoice, file: Path) -> list[Report]:
 @disk_command(
     "restore",
     "make this new machine the one of a backup",
-    Argument("file", "the backup", "FILE", user_path),
+    FILE,
     Argument("--key", "a copy of the key, if the machine's files were encrypted", "FILE", user_path),
 )
 def restore(choice: ClientChoice, file: Path, key: Path | None) -> list[Report]:

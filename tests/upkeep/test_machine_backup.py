@@ -66,6 +66,13 @@ def test_a_backup_has_unknown_files_too_and_nothing_transient_and_all_is_private
     assert {path.name for path in tmp_path.iterdir()} == {"old", "new", "b"}
 
 
+def test_a_backup_may_have_any_name_but_that_of_a_pipe(tmp_path):
+    founded(tmp_path / "old")
+    name = str(tmp_path / os.fsdecode(b"caf\xe9 1"))
+    assert run_here("zmesh", "backup", name, "--json", home=tmp_path / "old").returncode == 0
+    assert b"cannot go through a pipe" in run_here("zmesh", "backup", "-", home=tmp_path / "old").stderr
+
+
 def test_a_damaged_or_cut_backup_is_refused_and_nothing_is_made(tmp_path):
     founded(tmp_path / "old")
     data = back_up(tmp_path / "old", tmp_path / "b").read_bytes()

@@ -462,12 +462,14 @@ def _read_from(path: Path, offset: int) -> bytes:
 
 
 def _shortened(entry: AuditEntry) -> AuditEntry:
-    long = {
-        name: value[: MAX_TEXT - 3] + "..."
-        for name in ("who", "target", "rule", "detail")
-        if len(value := getattr(entry, name)) > MAX_TEXT
-    }
-    return replace(entry, **long) if long else entry
+    """Also escapes what is not UTF-8, as the name of a file may be."""
+    changed = {}
+    for name in ("who", "target", "rule", "detail"):
+        value = getattr(entry, name)
+        text = value.encode(errors="backslashreplace").decode()
+        if text != value or len(text) > MAX_TEXT:
+            changed[name] = text if len(text) <= MAX_TEXT else text[: MAX_TEXT - 3] + "..."
+    return replace(entry, **changed) if changed else entry
 
 
 def _trimmed(last: int) -> AuditEntry:

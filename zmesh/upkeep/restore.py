@@ -176,9 +176,7 @@ def _mend(new: Path, directory: Path, header: BackupHeader, source: Path) -> Res
     withdrawn = _close_ledger(new / "authority", now) if (new / "authority").is_dir() else 0
     detail = f"entries after the backup are lost; {withdrawn} open invitations were withdrawn"
     event = AuditEvent.BACKUP_RESTORED
-    note_at_once(
-        new, [AuditEntry(at_ms=now, event=event, who=acting_user(), target=ascii(str(source))[1:-1], detail=detail)]
-    )
+    note_at_once(new, [AuditEntry(at_ms=now, event=event, who=acting_user(), target=str(source), detail=detail)])
     return RestoredMachine(
         directory=str(directory),
         made_ms=header.made_ms,
