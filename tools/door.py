@@ -67,7 +67,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     return cli.main(words)
 
 
-NO_NODE_NEEDED: Final = ([], ["completion"], ["backup"], ["restore"])  # a blocked or older node must not hinder them
+# A blocked or older node must not hinder these.
+NO_NODE_NEEDED: Final[tuple[list[str], ...]] = ([], ["completion"], ["backup"], ["restore"])
 ELSEWHERE: Final = -1  # instead of an exit code: no running node can execute this command
 
 
