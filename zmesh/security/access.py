@@ -285,15 +285,16 @@ class AccessControl:
         """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
         if self.policy is None or group is None or node_id == self._own:
             return True
-        return self._judge(node_id, f"{Act.PUBLISH} {group} unsealed", lambda by: not by.needs_sealed_messages(group))
+        return self._judge_unsealed(node_id, group)
+
+    def _judge_unsealed(self, node_id: str, group: str) -> bool:
+        """Under an observed policy no error tells the reason, so the list of refusals does."""
+        what = f"{Act.PUBLISH} {group}" + (" unsealed" if self.observed is not None else "")
+        return self._judge(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
 
     def check_publish_openly(self, group: str | None) -> None:
         """Raises ``Refused`` if the policy requires messages to a group to be sealed."""
-        if self.policy is None or group is None:
-            return
-        if not self._judge(
-            self._own, f"{Act.PUBLISH} {group} unsealed", lambda by: not by.needs_sealed_messages(group)
-        ):
+        if self.policy is not None and group is not None and not self._judge_unsealed(self._own, group):
             raise Refused(explain_unsealed_message(group))
 
     # -- everything else -----------------------------------------------------------------------------------------------

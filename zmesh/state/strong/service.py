@@ -320,7 +320,8 @@ class StrongService:
                         removed_at = status.term, status.last_index
                     if status.commit_index >= removed_at[1] and not self._access.may_keep_state(self._own):
                         await self._seat.erase()
-            if self._seat.has_file and self._clock() >= late_at:
+                        late_at = self._clock() + ERASE_S  # if that has failed
+            if self._clock() >= late_at:
                 reason = (
                     "the policy does not let this node hold the strong store, and it keeps its copy until other nodes "
                     "hold the store without it: start a node that may read and write everything"
