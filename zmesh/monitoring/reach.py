@@ -85,6 +85,10 @@ class ReachCheck:
         asked = {machine_of(each) for each in (own, *(record.node_id for record in records))}
         expected = await self.expected()
         off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
+        off |= {
+            name for name in await self._lost(expected) if concerns(machine_of(name)) and machine_of(name) not in off
+        }
+        off -= {record.node_id for record in records}
         unreached = [*filter(None, verdicts), *(Unreached(name, "off", OFF) for name in off)]
         return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
 
@@ -97,6 +101,17 @@ class ReachCheck:
                 return [each for each in listing.expected(now_ms) if each.name not in inventory.own]
         names = [each.node_id for each in self._registry.nodes() if not each.is_client]
         return [Machine(name=machine_of(name)) for name in names if not self._revocation_of(name)]
+
+    async def _lost(self, expected: list[Machine]) -> set[str]:
+        """Nodes that may be frozen or cut off, although another node of their machine has answered."""
+        machines = {each.name for each in expected}
+        gone = [each for each in self._registry.nodes() if self._registry._is_gone(each.node_id)]
+        silent = {each.node_id for each in gone if not (each.has_left or each.is_client)}
+        running: set[str] = set()  # on this machine, the others are known to have ended
+        if silent:
+            with suppress(KeystoreError):
+                running = {each.node_id for each in await in_thread(self._credentials.neighbours)}
+        return {name for name in silent if name in running or machine_of(name) in machines}
 
     async def _until_own_applied(self) -> None:
         """Wait until this node has read the decision from the disk. Until then, its digest is that of the others."""
