@@ -139,6 +139,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/durable.py --json perf/results/durable.json
 	$(BIN)/python perf/routing.py --json perf/results/routing.json
 	$(BIN)/python perf/request_costs.py --json perf/results/request_costs.json
+	$(BIN)/python perf/functions.py --rival none --json perf/results/functions.json
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
 	$(BIN)/python perf/start.py --json perf/results/start.json
 	$(BIN)/python perf/names.py --json perf/results/names.json
@@ -149,11 +150,13 @@ bench: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-dev
 	$(BIN)/python docs/reference.py
 
-# Zenoh, NATS, Redis, nng, gRPC and bare pyzmq on the same work, which it installs: 15 minutes on a quiet machine.
+# Zenoh, NATS, Redis, nng, gRPC and bare pyzmq on the same work, and typed functions beside FastAPI, NATS and gRPC.
+# It installs them: 20 minutes on a quiet machine.
 .PHONY: compare
 compare: $(VENV)/.installed-dev
 	mkdir -p perf/results
 	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write docs/figures.md --draw docs/comparison
+	$(BIN)/python perf/functions.py --json perf/results/functions.json
 
 SEEDS ?= 1000
 FIRST ?= 0

@@ -332,6 +332,8 @@ UNITS = {
     "cpu_us_per_request": "us",
     "times_the_writes": "x",
     "times_by_id": "x",
+    "times_the_best": "x",
+    "took_s": "s",
     "kills": "",
     "kib_exchanged": "KiB",
     "synchronised_s": "s",

@@ -95,12 +95,12 @@ def from_debian(*packages: str) -> Callable[[Path], None]:
     return fetch
 
 
-def from_pypi(*packages: str) -> Callable[[Path], None]:
-    """Fetches packages, and not what they depend on."""
+def from_pypi(*packages: str, with_dependencies: bool = False) -> Callable[[Path], None]:
+    """Fetches packages, and by default not what they depend on."""
 
     def fetch(home: Path) -> None:
-        pip = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--target", str(home)]
-        subprocess.run([*pip, *packages], check=True)
+        pip = [sys.executable, "-m", "pip", "install", "-q", "--target", str(home)]
+        subprocess.run([*pip, *([] if with_dependencies else ["--no-deps"]), *packages], check=True)
 
     return fetch
 
