@@ -16,7 +16,7 @@ from zmesh import JournalError, UsageError, back_up_state, restore_state
 from zmesh.security import AuditEntry, AuditEvent, Keystore
 from zmesh.storage.encryption import KEY, KEY_VARIABLE, find_key
 from zmesh.storage.files import connect
-from zmesh.storage.journal import Journal
+from zmesh.storage.journal import Journal, wait_for
 from zmesh.storage.shards import SHARDS_FILE, ShardChange, Shards
 
 SECRET = b"the secret of the house"
@@ -50,6 +50,15 @@ def file(keystore: Keystore, tmp_path: Path) -> Path:
     directory = tmp_path / "home" / "lab" / "nodes" / "desk"
     directory.mkdir(parents=True)
     return directory / "state.sqlite"
+
+
+def test_an_encrypted_file_stays_so_when_it_is_scrubbed(keystore: Keystore, file: Path) -> None:
+    keystore.encrypt()
+    write(file)
+    with closing(Journal(file, SHARDS_FILE)) as journal:
+        wait_for(lambda done: journal.scrub(done, rewrites=True))
+    assert read(file) == {"key": SECRET}
+    assert SECRET not in file.read_bytes()
 
 
 def test_a_new_file_is_encrypted_from_its_first_byte(keystore: Keystore, file: Path) -> None:
