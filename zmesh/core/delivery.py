@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
+from io import BytesIO
 from typing import Final
 
 from msgspec import Struct
@@ -27,19 +28,19 @@ class Reassembly:
 
     def __init__(self, max_message_bytes: int) -> None:
         self._max_message_bytes = max_message_bytes
-        self._buffer = bytearray()
+        self._buffer = BytesIO()
         self._total = 0  # of the unfinished message
         self.abandoned = 0  # messages whose sender gave them up before their last chunk
 
     @property
     def held_bytes(self) -> int:
         """Bytes of the unfinished message held now."""
-        return len(self._buffer)
+        return self._buffer.tell()
 
     def check_total(self, total: int) -> None:
         """Raise ``ProtocolViolation`` for a message above the size limit."""
         if total > self._max_message_bytes:
-            self._buffer = bytearray()
+            self._buffer = BytesIO()
             raise ProtocolViolation("oversize_message", f"{total} bytes announced, {self._max_message_bytes} allowed")
 
     def receive(self, total: int, offset: int, chunk: bytes | memoryview) -> bytes | memoryview | None:
@@ -51,17 +52,17 @@ class Reassembly:
         if offset == 0 and len(chunk) == total:
             return chunk  # in one piece: it may arrive between the chunks of another message
         if offset == 0:
-            self.abandoned += bool(self._buffer)
-            self._buffer, self._total = bytearray(), total
+            self.abandoned += bool(self._buffer.tell())
+            self._buffer, self._total = BytesIO(), total
         buffer = self._buffer
-        if total != self._total or offset != len(buffer) or offset + len(chunk) > total or not len(chunk):
-            self._buffer = bytearray()
+        if total != self._total or offset != buffer.tell() or offset + len(chunk) > total or not len(chunk):
+            self._buffer = BytesIO()
             raise ProtocolViolation("chunk_out_of_order", f"chunk at {offset}+{len(chunk)} of {total}")
-        buffer += chunk  # grown as chunks come, so that an announced size alone costs no memory
-        if len(buffer) < total:
+        buffer.write(chunk)  # grown as chunks come, so that an announced size alone costs no memory
+        if buffer.tell() < total:
             return None
-        self._buffer = bytearray()
-        return bytes(buffer)
+        self._buffer = BytesIO()
+        return buffer.getvalue()  # without a copy, which bytes of a bytearray would need
 
 
 ACK_DELAY_S: Final = 0.001  # long enough for a reply to carry the ack, short against any probe
