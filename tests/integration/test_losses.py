@@ -11,7 +11,7 @@ from tests.integration.meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_
 from zmesh import LossCause
 from zmesh.messaging.routing import plain_route
 from zmesh.wire.data import AskOutcome
-from zmesh.wire.limits import ATTACHMENT_BYTES
+from zmesh.wire.limits import ATTACHMENT_BYTES, LAST_CHUNK_BYTES
 
 ROOT = Path(__file__).parents[2]
 
@@ -85,7 +85,7 @@ async def test_what_nodes_say_for_their_own_purposes_is_no_loss(home: Path) -> N
         link.tell(AskOutcome(1))
         receipts = [await seven.send(9, payload) for payload in (b"1", b"2")]
         link.tell(AskOutcome(2))
-        large = await seven.send(9, bytes(2 * ATTACHMENT_BYTES + 1))
+        large = await seven.send(9, bytes(ATTACHMENT_BYTES + LAST_CHUNK_BYTES + 1))
         assert link.unacknowledged >= 7, "three messages, one of them in three chunks, and two notes"
         give_up_peer(a, "b")
         assert [(loss.count, loss.message_id, loss.from_agent, loss.to_agent) for loss in a.losses()] == [
@@ -93,6 +93,27 @@ async def test_what_nodes_say_for_their_own_purposes_is_no_loss(home: Path) -> N
             (1, large.message_id, 7, 9),
         ]
         assert a.statistics().lost_peer_lost == 3
+
+
+@in_loop
+async def test_last_chunk_takes_a_small_rest_and_still_names_its_message(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        seven, nine = await agents(a, b)
+        link = link_of(a, "b")
+        for size, chunks in (
+            (LAST_CHUNK_BYTES, 1),
+            (LAST_CHUNK_BYTES + 1, 2),
+            (ATTACHMENT_BYTES + LAST_CHUNK_BYTES, 2),
+        ):
+            payload, before = (bytes(range(251)) * (size // 251 + 1))[:size], link.next_record
+            await seven.send(9, payload)
+            assert link.next_record - before == chunks
+            assert (await anext(nine)).payload == payload
+        await (await seven.send(9, b"x")).delivered(PATIENCE_S)
+        lost = await seven.send(9, bytes(LAST_CHUNK_BYTES))
+        give_up_peer(a, "b")
+        assert [loss.message_id for loss in a.losses()] == [lost.message_id]
 
 
 def test_every_cause_has_a_counter_and_nobody_counts_beside_the_ledger() -> None:

@@ -27,6 +27,7 @@ def _in_table(name: str) -> int:
         ("frame begun", limits.FRAME_BYTES),
         ("payload inline", limits.INLINE_BYTES),
         ("chunk", limits.ATTACHMENT_BYTES),
+        ("last chunk", limits.LAST_CHUNK_BYTES),
         ("part", limits.MAX_PART_BYTES),
         ("initial credit", limits.INITIAL_CREDIT_BYTES),
         ("estimated overhead of a payload", limits.RECORD_OVERHEAD_BYTES),
@@ -60,7 +61,7 @@ def test_a_record_costs_at_most_its_estimate(size: int) -> None:
 
 
 def test_a_chunk_is_a_part() -> None:
-    assert limits.ATTACHMENT_BYTES + CURVE_BYTES < limits.MAX_PART_BYTES
+    assert limits.LAST_CHUNK_BYTES + CURVE_BYTES < limits.MAX_PART_BYTES
 
 
 def test_a_published_frame_that_its_last_payload_overfills_is_a_part_and_so_is_its_repair() -> None:

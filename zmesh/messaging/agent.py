@@ -69,7 +69,7 @@ from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.registry import MET_NOBODY, Registry, StartupPeers
 from zmesh.security.sealing import purpose_of_message
 from zmesh.wire.data import SEALED, Kind
-from zmesh.wire.limits import ATTACHMENT_BYTES, INLINE_BYTES, RECORD_OVERHEAD_BYTES
+from zmesh.wire.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES
 
 logger = logging.getLogger("zmesh.messages")
 
@@ -784,7 +784,7 @@ class Messenger:
             except PeerLost:
                 # A message in one piece has not left yet. If the agent's node has restarted, send it to the new
                 # process.
-                if self._is_current(route.outbox) or len(data) > ATTACHMENT_BYTES:
+                if self._is_current(route.outbox) or len(data) > LAST_CHUNK_BYTES:
                     raise
                 agent.forget_routes()
 
@@ -811,7 +811,7 @@ class Messenger:
             terms = int(message_type), int(priority), ttl_ms, self.tracing.headers()
             route = Route(outbox, Kind.MESSAGE, destination.agent_id, from_agent, *terms)
             try:
-                if has_room(outbox, destination.agent_id) and len(payload) <= ATTACHMENT_BYTES:
+                if has_room(outbox, destination.agent_id) and len(payload) <= LAST_CHUNK_BYTES:
                     number = await self._append(route, payload)
                 elif waits_alone or not await self.requests.unless_dead(
                     outbox, router.wait_for_room(to, from_agent, len(payload))

@@ -61,7 +61,7 @@ from zmesh.wire.data import (
     run_length,
     traced,
 )
-from zmesh.wire.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES, WIRE_VERSION
+from zmesh.wire.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES, LAST_CHUNK_BYTES, WIRE_VERSION
 
 logger = logging.getLogger("zmesh.data")
 
@@ -227,7 +227,7 @@ class Link(Outbox):
         self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
     ) -> int:
         """Send a payload, each chunk when there is credit for it. Returns the number of its last record."""
-        if len(payload) > ATTACHMENT_BYTES:
+        if len(payload) > LAST_CHUNK_BYTES:
             return await self._send_chunks(route, payload, correlation, label)
         if self.budget <= 0:
             expires_at = self._expiry_of(route)
@@ -239,7 +239,7 @@ class Link(Outbox):
         """Send an answer now, overdrawing credit. An answer in several chunks waits for credit and for its turn."""
         if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
             return
-        if len(payload) <= ATTACHMENT_BYTES:
+        if len(payload) <= LAST_CHUNK_BYTES:
             self._send_chunk(route, memoryview(payload), 0, correlation, None)
         else:
             self._runtime.tasks.spawn(self._answer_in_chunks(route, payload, correlation))
@@ -256,7 +256,7 @@ class Link(Outbox):
         expires_at = self._expiry_of(route)
         await self._chunk_lock.enter(route.priority, route.mailbox)
         try:
-            for offset in range(0, len(payload), ATTACHMENT_BYTES):
+            for offset in range(0, len(payload) - (LAST_CHUNK_BYTES - ATTACHMENT_BYTES), ATTACHMENT_BYTES):
                 await self.wait_for_room(min(ATTACHMENT_BYTES, len(payload) - offset), route.priority)
                 self._spend_ttl(route, expires_at)
                 number = self._send_chunk(route, view, offset, correlation, label)
@@ -283,7 +283,8 @@ class Link(Outbox):
         )
         if route.trace is not None:
             run = traced(run, route.trace)
-        attachment = view[offset : offset + ATTACHMENT_BYTES]
+        is_last = len(view) - offset <= LAST_CHUNK_BYTES
+        attachment = view[offset:] if is_last else view[offset : offset + ATTACHMENT_BYTES]
         self.flush()
         number = self.next_record
         self.next_record = number + 1

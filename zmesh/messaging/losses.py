@@ -15,7 +15,7 @@ from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.requests import UNKNOWN_AGENT
 from zmesh.statistics import Counters
 from zmesh.wire.data import Kind, RefusalNote, Run, encode_failure, run_length
-from zmesh.wire.limits import ATTACHMENT_BYTES
+from zmesh.wire.limits import LAST_CHUNK_BYTES
 
 logger = logging.getLogger("zmesh.data")
 HANDLED: Final = "handled"
@@ -118,7 +118,7 @@ def messages_among(records: Iterable[tuple[int, Run]]) -> list[tuple[int, int, i
     for number, run in records:
         if run.kind not in USERS_KINDS:
             continue
-        if run.part is not None and run.part[1] + ATTACHMENT_BYTES < run.part[0]:
+        if run.part is not None and run.part[1] + LAST_CHUNK_BYTES < run.part[0]:
             continue  # a message is named by its last chunk
         count, sender, receiver = run_length(run), run.from_agent, run.to_agent
         if ranges and sum(ranges[-1][:2]) == number:

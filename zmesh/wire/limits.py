@@ -11,6 +11,7 @@ __all__ = [
     "GROUP_NAME_BYTES",
     "INITIAL_CREDIT_BYTES",
     "INLINE_BYTES",
+    "LAST_CHUNK_BYTES",
     "MAX_NUMBER",
     "MAX_PART_BYTES",
     "MAX_PROGRESS_CHARS",
@@ -41,6 +42,9 @@ INLINE_BYTES: Final = 16 * KIB
 
 # A longer payload is split into chunks of this size, so that other messages get a turn.
 ATTACHMENT_BYTES: Final = MIB
+
+# The last or only chunk takes a small rest with it. Arrays and blocks often have whole MiB, and then get a header.
+LAST_CHUNK_BYTES: Final = ATTACHMENT_BYTES + INLINE_BYTES
 
 # ZMQ_MAXMSGSIZE: a chunk, or a frame that its last payload overfilled, and some slack.
 MAX_PART_BYTES: Final = MIB + 256 * KIB
