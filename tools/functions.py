@@ -207,7 +207,8 @@ def _members(schema: Any, level: int) -> Iterator[str]:
         yield from _members(each.get("items"), level)
         for name, field in each.get("properties", {}).items():
             limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
-            notes = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits])
+            samples = [f"such as {one!s:.60}" for part in alternatives(field) for one in part.get("examples", ())]
+            notes = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
             yield "  " * level + _parameter(name, each) + (f"  # {notes}" if notes else "")
             yield from _members(field, level + 1)
 

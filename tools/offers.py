@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("zmesh.node")
 
 STOP_S = 10.0  # for the stop() of each agent
+ECHO = "echo"  # the capability of each node's own agent
 
 Answer = bytes | None
 Handler = Callable[[AgentMessage], "Answer | Awaitable[Answer]"]
@@ -56,7 +57,7 @@ def echo_offer(show: Callable[[AgentMessage], None]) -> Offer:
         show(message)
         return message.payload
 
-    return Offer("echo", echo, capabilities=("echo",))
+    return Offer(ECHO, echo, capabilities=(ECHO,))
 
 
 @contextlib.asynccontextmanager
@@ -66,6 +67,12 @@ async def offered(network: AgentNetwork, offer: Offer) -> AsyncIterator[Agent]:
     try:
         if offer.is_function:
             agent = await network.serve(offer.handler, agent_id=agent_id, health=offer.health)
+            if ECHO in agent.capabilities:
+                await agent.close()
+                raise UsageError(
+                    f"each zmesh-node has its own agent {ECHO!r}, which would answer the calls of this function: "
+                    "rename it, or write @zmesh.function(name=...)"
+                )
         else:
             agent = await network.register_agent(
                 agent_id, offer.capabilities, offer.handler, offer.metadata, health=offer.health

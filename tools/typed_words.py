@@ -13,6 +13,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
 from typing import Any, Final
 
 import msgspec
@@ -168,7 +169,29 @@ def _from_text(schema: Schema, text: str) -> Any:
             value = _chosen(each, text) if _choices(each) else _converted(each, text)
         if value is not _UNFIT:
             return value
+    return _time(members, text)
+
+
+def _time(members: Sequence[Schema], text: str) -> str:
+    """A time in the one form that functions read, such as ``2030-12-31 9:30`` or ``1h30m``. Other text stays."""
+    texts = [each for each in members if each.get("type", "string") == "string"]
+    form, word = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else "", text.strip()
+    with suppress(ValueError, OverflowError):
+        if form in _MOMENTS and not word.isdigit():  # digits alone may be seconds since 1970
+            return _MOMENTS[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
+        if form == "duration" and (parts := _DURATION.fullmatch(word) or _CLOCK.fullmatch(word)) and word:
+            length = timedelta(**{unit: float(count) for unit, count in parts.groupdict("0").items()})
+            return str(msgspec.to_builtins(length))
     return text
+
+
+_MOMENTS: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
+_ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
+_CLOCK: Final = re.compile(r"(?P<hours>\d+):(?P<minutes>\d\d):(?P<seconds>\d\d(?:\.\d+)?)")
+_DURATION: Final = re.compile(
+    r"(?:(?P<days>[\d.]+) ?d ?)?(?:(?P<hours>[\d.]+) ?h ?)?(?:(?P<minutes>[\d.]+) ?m(?:in)? ?)?"
+    r"(?:(?P<seconds>[\d.]+) ?s ?)?(?:(?P<milliseconds>[\d.]+) ?ms)?"
+)
 
 
 def _choices(schema: Schema) -> Sequence[Any]:

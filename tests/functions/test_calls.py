@@ -213,7 +213,7 @@ async def test_listed_errors_arrive_as_they_were_raised_and_count_against_no_wor
 
 
 @directed
-async def test_a_plain_function_that_exits_fails_its_call_alone(mesh):
+async def test_a_function_that_exits_fails_its_call_alone(mesh):
     def leave(how: int) -> None:
         raise (SystemExit, StopIteration)[how]
 
@@ -222,6 +222,29 @@ async def test_a_plain_function_that_exits_fails_its_call_alone(mesh):
     for how in range(2):
         with pytest.raises(zmesh.HandlerFailed, match="the function raised S"):
             await call(a, leave, how)
+
+    async def leave_loop() -> None:
+        raise SystemExit
+
+    async def leave_stream() -> AsyncIterator[int]:
+        yield 1
+        raise SystemExit
+
+    for function, ask in ((leave_loop, call), (leave_stream, read)):
+        await serve(a, function)
+        with pytest.raises(zmesh.HandlerFailed, match="the function raised SystemExit"):
+            await ask(a, function)
+
+
+@directed
+async def test_serving_warns_of_an_agent_of_bytes_with_the_same_name(mesh, caplog):
+    a = await mesh.node("a")
+    await serve(a, add)
+    await serve(a, add)
+    assert "is no function" not in caplog.text
+    await a.call(a.network.register_agent, 7, ["count"])
+    await serve(a, count)
+    assert "agent 7 has the capability 'count' and is no function" in caplog.text
 
 
 # -- the context, and streams ------------------------------------------------------------------------------------------

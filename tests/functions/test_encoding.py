@@ -62,6 +62,18 @@ class Dog(pydantic.BaseModel):
     tricks: list[str]
 
 
+@dataclasses.dataclass
+class Shelf:
+    boards: pydantic.PositiveInt
+    below: "Shelf | None" = None
+
+
+@dataclasses.dataclass
+class Paint:
+    colour: Colour | None = None
+    coats: int = 2
+
+
 class Frame(pydantic.BaseModel, arbitrary_types_allowed=True):
     pixels: np.ndarray
 
@@ -91,6 +103,10 @@ class Frame(pydantic.BaseModel, arbitrary_types_allowed=True):
 def test_value_arrives_as_it_was_sent(kind, value):
     came = zmesh.unpack(memoryview(zmesh.pack(value)), kind)
     assert (came, type(came)) == (value, type(value))
+
+
+def test_default_that_json_has_left_out_is_sent_on():
+    assert zmesh.unpack(zmesh.pack(zmesh.unpack(b"[{}]", list[Paint]))) == [{"colour": None, "coats": 2}]
 
 
 def test_lookalikes_of_plain_values_travel_as_plain_values():
@@ -153,7 +169,12 @@ def packed(dtype, shape, data):
     [
         (list[Point], b'[{"x": 1}, {"x": "far"}]', r"\[1\].x: expected `float`, got `str`: 'far'"),
         (Point, b"{}", "x: missing"),
-        (Literal["a"], zmesh.pack("b"), "'b'"),
+        (Literal["a"], zmesh.pack("b"), "expected one of 'a', got 'b'"),
+        (dict[str, list[Paint]], b'{"a": [{"colour": "blue"}]}', "colour: expected one of 'red', got 'blue'"),
+        (enum.Enum("Level", "LOW HIGH"), b'"LOW"', r"expected one of 1 \(LOW\), 2 \(HIGH\), got 'LOW'"),
+        (datetime.timedelta, b'"soon"', "expected a duration such as 'PT90S', got 'soon'"),
+        (list[float], zmesh.pack(np.ones(2)), r"got a numpy array: pass its tolist\(\)$"),
+        (list[Shelf], b'[{"boards": 1, "below": {"boards": 0}}]', "below.boards: input should be greater than 0"),
         (Annotated[int, msgspec.Meta(ge=1)], zmesh.pack(0), "expected `int` >= 1, got 0"),
         (Annotated[int, pydantic.Field(ge=1)], zmesh.pack(0), "greater than or equal to 1, got 0"),
         (dict[str, Dog], b'{"rex": {"tricks": [7]}}', r"tricks\[0\]: input should be a valid string, got 7"),

@@ -1,6 +1,7 @@
 """A signature decides what a call may carry, and its schema says the same as its decoder."""
 
 import dataclasses
+import datetime
 import enum
 import functools
 import inspect
@@ -8,7 +9,7 @@ import json
 import random
 import socket
 import typing
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Annotated, Any, Literal
 
 import jsonschema
@@ -89,6 +90,32 @@ def test_call_that_cannot_be_packed_is_refused_at_the_caller(args, kwargs, said)
 def test_result_that_breaks_its_annotation_is_a_failure_of_the_function():
     with pytest.raises(zmesh.HandlerFailed, match=r"result of summarize does not fit .* expected `str`, got `int`"):
         Signature(summarize).read_result(zmesh.pack(7))
+
+
+def test_field_of_pydantic_gives_a_parameter_its_default_and_its_limits():
+    def search(
+        words: Iterable[str] = pydantic.Field(),
+        top: int = pydantic.Field(3, ge=1, description="how many"),
+        seen: list[int] = pydantic.Field(default_factory=list),  # noqa: B008 - users do it
+    ): ...
+
+    signature = Signature(search)
+    assert signature.read_arguments(b'{"words": ["a"]}') == {"words": ["a"], "top": 3, "seen": []}
+    schema = signature.describe().arguments
+    assert schema["required"] == ["words"]
+    assert schema["properties"]["top"] == {"type": "integer", "minimum": 1, "default": 3, "description": "how many"}
+    for payload, said in ((b'{"words": [], "top": 0}', "`top`"), (b'{"words": [7]}', r"`words\[0\]`")):
+        with pytest.raises(zmesh.InvalidArguments, match=said):
+            signature.read_arguments(payload)
+
+
+def test_schema_shows_the_form_of_times():
+    def plan(at: list[datetime.datetime], alarm: datetime.time | None, length: datetime.timedelta): ...
+
+    signature = Signature(plan)
+    at, alarm, length = signature.describe().arguments["properties"].values()
+    (at,), (alarm,), (length,) = (each["examples"] for each in (at["items"], alarm["anyOf"][0], length))
+    assert signature.read_arguments(json.dumps({"at": [at], "alarm": alarm, "length": length}).encode())
 
 
 def with_socket(count: int, peers: list[socket.socket]): ...

@@ -4,6 +4,7 @@ import dataclasses
 import enum
 import json
 import sys
+from datetime import date, datetime, time, timedelta
 from typing import Any, Literal
 
 import numpy as np
@@ -94,6 +95,14 @@ def test_functions_are_served_beside_the_running_node_and_called_without_its_doo
     (tmp_path / "users_shop.py").write_text(SHOP)
     with node_here(tmp_path), node_here(tmp_path, "--agent", "./users_shop.py"):
         assert run_here("zmesh", "call", "count", "@-", home=tmp_path, stdin=b"2\n").stdout == b"0\n1\n"
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("forgetting_imports")
+def test_function_with_the_name_of_the_nodes_own_agent_is_refused(tmp_path):
+    (tmp_path / "users_echo.py").write_text("import zmesh\n@zmesh.function\ndef echo(text: str): ...")
+    done = run_here("zmesh-node", "--agent", "users_echo", home=tmp_path)
+    assert (done.returncode, b"its own agent 'echo'" in done.stderr) == (2, True)
 
 
 # -- what a module offers ----------------------------------------------------------------------------------------------
@@ -203,6 +212,13 @@ def test_text_stays_the_text_that_was_typed(kind, text):
         (list[str], "dry_run=a,b|dry_run=1", ["a,b", "1"]),
         (list[int], "dry_run=1, 2", [1, 2]),
         (list[int], "dry_run=", []),
+        (datetime, "2030-01-02 9:30", datetime.fromisoformat("2030-01-02T09:30:00")),
+        (datetime | None, "2030-01-02", datetime.fromisoformat("2030-01-02T00:00:00")),
+        (list[time], "9:30,23:05:01", [time(9, 30), time(23, 5, 1)]),
+        (timedelta, "1h30m", timedelta(minutes=90)),
+        (timedelta, "250ms", timedelta(seconds=0.25)),
+        (timedelta, "0:01:30", timedelta(seconds=90)),
+        (timedelta, "PT90S", timedelta(seconds=90)),
         (tuple[str, int], "dry_run=1,2", ("1", 2)),
         (Order, "dry_run.item=007|dry_run.count=2", Order("007", 2)),
         (Order | None, "dry_run={'item': 'a'}", Order("a")),
@@ -231,6 +247,8 @@ def test_files_are_read_as_editors_and_spreadsheets_save_them(encoding):
         (str, "dry_run=a|dry_run=b", "given twice"),
         (str, "@file", "byte 3 of 'file' is not UTF-8"),
         (float, "0,5", "expected `float`, got `str`: '0,5'"),
+        (date, "01/02/2030", "expected a date such as '2030-12-31', got '01/02/2030'"),
+        (timedelta, "1:30", "expected a duration such as"),
         (bool, "maybe", "expected `bool`, got `str`: 'maybe'"),
         (Order, "dry_run.item=a|dry_run.cuont=2", "did you mean 'count'"),
         (Order, "dry_run={item:a}", "put JSON between single quotes"),

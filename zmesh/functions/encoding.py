@@ -30,10 +30,18 @@ Payload = bytes | bytearray | memoryview
 CACHED_TYPES: Final = 512
 SHOWN_CHARS: Final = 60  # of a wrong value, in an error
 EXPLAINED_BYTES: Final = 1024 * 1024  # a larger payload is not decoded a second time to show its wrong value
+SHOWN_CHOICES: Final = 20  # of an enum, in an error
+TIME_EXAMPLES: Final = {
+    "datetime": "2030-12-31T23:59:00Z",
+    "date": "2030-12-31",
+    "time": "23:59:00",
+    "duration": "PT90S",
+}
 
 _AT: Final = re.compile(r"(.*?)(?: - at `(key` in `)?\$(.*)`)?", re.DOTALL)  # how msgspec ends its errors
 _STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
 _FIELD: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
+_TIME: Final = re.compile(r"Invalid (?:RFC3339 encoded|ISO8601) (datetime|date|time|duration)")
 _INSIDE: Final = re.compile(r"inside `(.*?)`: (.*)", re.DOTALL)  # how the hook for pydantic continues a path
 
 
@@ -153,7 +161,10 @@ class Reader:
 
     def __init__(self, kind: Any) -> None:
         self._arrays_seen = 0
-        self._has_untyped_parts = _has_untyped_parts(msgspec.inspect.type_info(kind), set())
+        self._info = msgspec.inspect.type_info(kind)
+        parts = list(_all_parts(self._info, set()))
+        self._has_untyped_parts = any(isinstance(each, msgspec.inspect.AnyType) for each in parts)
+        self._has_class_defaults = any(map(_has_class_defaults, parts))
         self._json = msgspec.json.Decoder(kind, dec_hook=partial(_typed, as_json=True)).decode
         self._msgpack = msgspec.msgpack.Decoder(kind, dec_hook=_typed, ext_hook=self._extension).decode
         # For the hot path: reads MessagePack, and raises ``UNREADABLE``. Then ``read`` says what is wrong.
@@ -163,12 +174,13 @@ class Reader:
         """Raises ``Mismatch``."""
         try:
             if as_json:
-                return self._read_json(payload)
+                value = self._read_json(payload)
+                return _with_arrays(value) if self._has_class_defaults else value  # which sets each field anew
             before = self._arrays_seen
             value = self._msgpack(payload)
             return _with_arrays(value) if self._arrays_seen != before and self._has_untyped_parts else value
         except msgspec.ValidationError as error:
-            raise _explained(str(error), payload, as_json) from None
+            raise _explained(str(error), self._info, payload, as_json) from None
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
@@ -259,32 +271,68 @@ def _parts(info: Any) -> Iterator[Any]:
                 yield each
 
 
-def _has_untyped_parts(info: Any, seen: set[int]) -> bool:
-    if isinstance(info, msgspec.inspect.AnyType):
-        return True
+def _all_parts(info: Any, seen: set[int]) -> Iterator[Any]:
+    """The type, and those within it at any depth."""
     seen.add(id(info))
-    return any(_has_untyped_parts(part, seen) for part in _parts(info) if id(part) not in seen)
+    yield info
+    for part in _parts(info):
+        if id(part) not in seen:
+            yield from _all_parts(part, seen)
+
+
+def _has_class_defaults(info: Any) -> bool:
+    """msgspec leaves such a default in the class, so the object would lack the field in ``vars`` and in a result."""
+    is_dataclass = isinstance(info, msgspec.inspect.DataclassType)
+    return is_dataclass and any(field.default is not msgspec.NODEFAULT for field in info.fields)
 
 
 # -- what was wrong ----------------------------------------------------------------------------------------------------
 
 
-def _explained(text: str, payload: Payload, as_json: bool) -> Mismatch:
+def _explained(text: str, info: Any, payload: Payload, as_json: bool) -> Mismatch:
     """An error of msgspec with its whole path, and with the value that came."""
     problem, is_key, path = (part or "" for part in _AT.fullmatch(text).groups())  # type: ignore[union-attr]  # it matches all
     if inside := _INSIDE.fullmatch(problem):
         return Mismatch((path + inside[1]).lstrip("."), inside[2][:1].lower() + inside[2][1:])
     if field := _FIELD.fullmatch(problem):
         return Mismatch(f"{path}.{field[2]:.{SHOWN_CHARS}}".lstrip("."), MISSING if "missing" in field[1] else UNKNOWN)
+    if time := _TIME.fullmatch(problem):
+        problem = f"expected a {time[1]} such as {TIME_EXAMPLES[time[1]]!r}"
+    elif not is_key and (choices := _choices_at(_STEP.findall(path), info)):
+        problem = f"expected one of {', '.join(choices[:SHOWN_CHOICES])}{', ...' * (len(choices) > SHOWN_CHOICES)}"
     problem = f"{problem[:1].lower()}{problem[1:]:.500}"
     if is_key:
         problem = f"a key is wrong: {problem}"
     elif len(payload) <= EXPLAINED_BYTES:
         with suppress(msgspec.DecodeError, RecursionError, LookupError, TypeError, ValueError):
             came = _value_at(path, (msgspec.json if as_json else msgspec.msgpack).decode(payload))
-            if came is not None and not is_packed_array(came) and "an array of" not in problem:
+            if _is_raw_array(came):
+                problem = problem.replace("got `object`", "got a numpy array: pass its tolist()")
+            elif ", got " not in problem or (came is not None and "an array of" not in problem):
                 problem += f": {_shown(came)}" if ", got " in problem else f", got {_shown(came)}"
     return Mismatch(path.lstrip("."), problem)
+
+
+def _is_raw_array(value: object) -> bool:
+    return isinstance(value, dict) and "dtype" in value and isinstance(value.get("data"), msgspec.msgpack.Ext)
+
+
+def _choices_at(steps: list[tuple[str, str]], info: Any) -> list[str]:
+    """The values that may stand at a path; none unless its type allows only certain ones."""
+    types = msgspec.inspect
+    if isinstance(info, types.Metadata):
+        return _choices_at(steps, info.type)
+    if isinstance(info, types.UnionType):
+        found = [_choices_at(steps, each) for each in info.types if not isinstance(each, types.NoneType)]
+        return [choice for each in found for choice in each] if all(found) else []
+    if not steps and isinstance(info, types.EnumType):
+        return [repr(each.value) + ("" if isinstance(each.value, str) else f" ({each.name})") for each in info.cls]
+    if not steps:
+        return list(map(repr, info.values)) if isinstance(info, types.LiteralType) else []
+    inner = {field.encode_name: field.type for field in getattr(info, "fields", ())}
+    inner |= {str(at): each for at, each in enumerate(getattr(info, "item_types", ()))}
+    part = inner.get("".join(steps[0])) or getattr(info, "item_type", None) or getattr(info, "value_type", None)
+    return _choices_at(steps[1:], part)
 
 
 def _value_at(path: str, value: Any) -> Any:
@@ -318,12 +366,14 @@ class _ForPydantic(type):
 def readable(kind: Any) -> Any:
     """The type that msgspec is to decode for an annotation. Raises ``Mismatch`` if no value of it can be received."""
     try:
-        if not _has_rules_of_pydantic(kind):
+        if not _has_rules_of_pydantic(kind, set()):
             msgspec.msgpack.Decoder(kind)
             msgspec.json.Decoder(kind)
-            _check_classes(msgspec.inspect.type_info(kind), set())
+            _check_classes(kind)
             return kind
-        refusal: Exception = TypeError("only pydantic can check its limits")
+        refusal: Exception = TypeError(
+            "only pydantic can check its limits, and it does not know this type: use msgspec.Meta"
+        )
     except (TypeError, NameError, ValueError) as error:
         refusal = error
     if pydantic := sys.modules.get("pydantic"):
@@ -340,26 +390,28 @@ class _UnknownClass(TypeError):
     pass
 
 
-def _check_classes(info: Any, seen: set[int]) -> None:
+def _check_classes(whole: Any) -> None:
     """msgspec takes every class for one that a hook will make."""
-    if isinstance(info, msgspec.inspect.CustomType):
-        kind = typing.get_origin(info.cls) or info.cls
-        is_path = isinstance(kind, type) and issubclass(kind, PurePath)
-        if not (kind is object or is_path or is_array_type(kind) or _is_model(kind)):
-            raise _UnknownClass(f"a `{name_of(kind)}` cannot be sent: {_WHAT_TRAVELS}")
-    seen.add(id(info))
-    for part in _parts(info):
-        if id(part) not in seen:
-            _check_classes(part, seen)
+    for info in _all_parts(msgspec.inspect.type_info(whole), set()):
+        if isinstance(info, msgspec.inspect.CustomType):
+            kind = typing.get_origin(info.cls) or info.cls
+            is_path = isinstance(kind, type) and issubclass(kind, PurePath)
+            if not (kind is object or is_path or is_array_type(kind) or _is_model(kind)):
+                raise _UnknownClass(f"a `{name_of(kind)}` cannot be sent: {_WHAT_TRAVELS}")
 
 
-def _has_rules_of_pydantic(kind: Any) -> bool:
+def _has_rules_of_pydantic(kind: Any, seen: set[type]) -> bool:
     """Whether it has limits or validators that msgspec would ignore, as in ``Annotated[int, Field(gt=0)]``."""
     if type(kind).__module__.partition(".")[0] in ("pydantic", "annotated_types") and not isinstance(kind, type):
         return True
     if dataclasses.is_dataclass(kind) and hasattr(kind, "__pydantic_validator__"):
         return True
-    return any(map(_has_rules_of_pydantic, typing.get_args(kind)))
+    parts, holder = list(typing.get_args(kind)), typing.get_origin(kind) or kind
+    if "pydantic" in sys.modules and isinstance(holder, type) and holder not in seen and not _is_model(holder):
+        seen.add(holder)
+        with suppress(NameError, TypeError):  # msgspec reports it, if this is a class with fields
+            parts += typing.get_type_hints(holder, include_extras=True).values()
+    return any(_has_rules_of_pydantic(part, seen) for part in parts)
 
 
 def _is_model(kind: object) -> bool:

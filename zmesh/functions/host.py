@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -9,7 +10,7 @@ from weakref import WeakSet
 
 from zmesh.config import NetworkConfig
 from zmesh.errors import UsageError
-from zmesh.functions.catalog import Catalog
+from zmesh.functions.catalog import MARK_KEY, Catalog
 from zmesh.functions.marking import Marks, checked_marks, is_unbound, marks_of
 from zmesh.functions.serving import SERVING, MakeContext, Server
 from zmesh.messaging.agent import Agent, Messenger
@@ -17,6 +18,7 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, StartupPeers
 
+logger = logging.getLogger("zmesh.handlers")
 _in_thread = threading.local()
 
 
@@ -83,6 +85,12 @@ class Functions:
         server = Server(function, marks, node.plane.runtime, self._context, self._network)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name for its callers: write serve(function, name=...)")
+        if others := [each for each in node.registry.agents(capability=server.name) if MARK_KEY not in each.metadata]:
+            logger.warning(
+                "agent %d has the capability %r and is no function, but gets calls of this one too: use another name",
+                others[0].agent_id,
+                server.name,
+            )
         handlers = node.config.handler_concurrency + (marks.concurrency or 0)  # calls that wait count as handlers
         agent = node.messenger.register(
             agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.functions.arrays import is_array_type
-from zmesh.functions.encoding import adapter_of
+from zmesh.functions.encoding import TIME_EXAMPLES, adapter_of
 
 
 def schema_of(kind: Any, *, is_result: bool = False) -> dict[str, Any]:
@@ -20,7 +20,7 @@ def schema_of(kind: Any, *, is_result: bool = False) -> dict[str, Any]:
     except TypeError:  # it exists only in MessagePack, as ``Ext`` does
         return {}
     schema: dict[str, Any] = _inlined(root, named)
-    _describe_keys(msgspec.inspect.type_info(kind), schema)
+    _complete(msgspec.inspect.type_info(kind), schema)
     return schema
 
 
@@ -71,25 +71,43 @@ def _inlined(schema: Any, named: dict[str, Any], within: tuple[str, ...] = ()) -
     return _inlined(named[name], named, (*within, name)) | flat
 
 
-def _describe_keys(info: Any, schema: Any) -> None:
-    """Add what msgspec checks and does not describe: the keys of a dict that are numbers, or one of a few words."""
+# The formats "date-time" and "time" demand a time zone, and validators would refuse a result without one.
+_TIMES: Final[dict[type, tuple[str, str]]] = {
+    msgspec.inspect.DateTimeType: ("iso-date-time", "datetime"),
+    msgspec.inspect.TimeType: ("iso-time", "time"),
+    msgspec.inspect.DateType: ("date", "date"),
+    msgspec.inspect.TimeDeltaType: ("duration", "duration"),
+}
+
+
+def _complete(info: Any, schema: Any) -> None:
+    """Add what msgspec checks and does not describe: the form of times, and the keys of dicts that are no free text."""
     types = msgspec.inspect
     if not isinstance(schema, dict):
         return
     for member in schema.get("anyOf", ()):
-        _describe_keys(info, member)
+        _complete(info, member)
     if isinstance(info, types.Metadata):
-        _describe_keys(info.type, schema)
+        _complete(info.type, schema)
     elif isinstance(info, types.UnionType):
         for each in info.types:
-            _describe_keys(each, schema)
+            _complete(each, schema)
+    elif type(info) in _TIMES and schema.get("type") == "string":
+        _describe_time(info, schema)
     elif isinstance(info, types.DictType) and schema.get("type") == "object" and "title" not in schema:
         if keys := _keys(info.key_type):
             schema["propertyNames"] = keys
-        _describe_keys(info.value_type, schema.get("additionalProperties"))
+        _complete(info.value_type, schema.get("additionalProperties"))
     else:
         for part, described in _pairs(info, schema):
-            _describe_keys(part, described)
+            _complete(part, described)
+
+
+def _describe_time(info: Any, schema: dict[str, Any]) -> None:
+    form, example = _TIMES[type(info)]
+    schema.setdefault("format", form)
+    if getattr(info, "tz", None) is None:
+        schema.setdefault("examples", [TIME_EXAMPLES[example]])
 
 
 def _pairs(info: Any, schema: dict[str, Any]) -> list[tuple[Any, Any]]:
@@ -97,6 +115,8 @@ def _pairs(info: Any, schema: dict[str, Any]) -> list[tuple[Any, Any]]:
     if isinstance(info, msgspec.inspect.CollectionType):
         return [(info.item_type, schema.get("items"))]
     fields = getattr(info, "fields", ())
+    if (tag := schema.get("properties", {}).get(getattr(info, "tag_field", None))) and tag.get("enum") != [info.tag]:
+        return []  # another member of a union
     if "prefixItems" in schema:  # the tag of a Struct stands before its fields
         parts = getattr(info, "item_types", [field.type for field in fields])
         return list(zip(reversed(parts), reversed(schema["prefixItems"]), strict=False))

@@ -85,6 +85,8 @@ class Server:
         except Exception as error:
             self._judge(error, message)
             raise
+        except SystemExit as error:
+            raise _as_failure(error) from error
         return signature.write_result(result, is_json(payload))
 
     def _forgo(self, message: ReceivedMessage) -> None:
@@ -138,6 +140,8 @@ class Server:
         except Exception as error:
             self._judge(error, message)
             raise
+        except SystemExit as error:
+            raise _as_failure(error) from error
         finally:
             if place is not None:
                 place.leave()
@@ -208,9 +212,14 @@ def _close(items: Any, name: str) -> None:
 
 
 def _outcome(result: Any, error: BaseException | None) -> Any:
-    """Return what a thread has returned, or raise its error. ``sys.exit`` in a thread fails the call alone."""
+    """Return what a thread has returned, or raise its error."""
     if error is None:
         return result
     if isinstance(error, Exception) and not isinstance(error, StopIteration | StopAsyncIteration):
         raise error
-    raise RuntimeError(f"the function raised {error!r}") from error
+    raise _as_failure(error) from error
+
+
+def _as_failure(error: BaseException) -> RuntimeError:
+    """``sys.exit``, as libraries call it for bad input, fails one call. Else a caller could end every worker."""
+    return RuntimeError(f"the function raised {error!r}")

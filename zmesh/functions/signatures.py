@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import collections.abc
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
-from typing import Any, Final
+from types import GenericAlias, SimpleNamespace
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec.structs import asdict
@@ -69,6 +70,8 @@ class Signature:
         hints = {each.name: self._hint(each.annotation, layers[-1], f"parameter {each.name}") for each in parameters}
         self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
         parameters = parameters[self.takes_context :]
+        for at, each in enumerate(parameters):
+            parameters[at], hints[each.name] = _without_field(each, hints[each.name])
         self.names = tuple(each.name for each in parameters)
         self._by_position = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._parameters = [(each, hints[each.name], self._type_of(each, hints[each.name])) for each in parameters]
@@ -107,6 +110,8 @@ class Signature:
             raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by its name: {remedy}")
         if _is_context(hint):
             raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first one")
+        if (typing.get_origin(hint) or hint) is collections.abc.Iterable:  # pydantic would check it only as it is read
+            hint = GenericAlias(list, typing.get_args(hint) or Any)
         if parameter.default is None and hint is not Any:  # as in ``limit: int = None``
             hint = typing.Optional[hint]  # noqa: UP045 (not every annotation supports |)
         return self._readable(hint, f"parameter {parameter.name}")
@@ -145,9 +150,9 @@ class Signature:
         try:
             return self._result.read(payload)
         except Mismatch as error:
-            raise HandlerFailed(
-                "TypeError", f"the result of {self.name} does not fit its annotation: {error}"
-            ) from None
+            failure = HandlerFailed("TypeError", f"the result of {self.name} does not fit its annotation: {error}")
+        failure.args = (failure.error_text,)  # the function has raised nothing
+        raise failure
 
     # -- the server's side ---------------------------------------------------------------------------------------------
 
@@ -237,9 +242,26 @@ def _is_context(hint: Any) -> bool:
     return isinstance(hint, type) and issubclass(hint, ContextParameter)
 
 
+def _is_field(default: object) -> bool:
+    return "pydantic.fields" in sys.modules and isinstance(default, sys.modules["pydantic.fields"].FieldInfo)
+
+
+def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Parameter, Any]:
+    """``n: int = pydantic.Field(3, ge=1)`` as ``n: Annotated[int, Ge(1)] = 3``. A field with a factory stays."""
+    if not _is_field(field := parameter.default):
+        return parameter, hint
+    if notes := [*field.metadata, *filter(None, [field.description])]:
+        hint = Annotated[hint, *notes]
+    if field.default_factory is not None:
+        return parameter, hint
+    return parameter.replace(default=_EMPTY if field.is_required() else field.default), hint
+
+
 def _default(parameter: inspect.Parameter) -> Any:
     if parameter.default is _EMPTY:
         return msgspec.NODEFAULT
+    if _is_field(parameter.default):
+        return msgspec.field(default_factory=parameter.default.default_factory)
     if isinstance(parameter.default, str | int | float | None):
         return parameter.default
     return msgspec.field(default_factory=lambda: parameter.default)  # the same object, as in a local call

@@ -7,6 +7,8 @@ import { element, indented, set, write } from "./elements.js";
 const MOST_LEVELS = 4; // of a type in words, and of an example
 const FORMATS = {
   "date-time": "2030-12-31T23:59:00Z",
+  "iso-date-time": "2030-12-31T23:59:00Z",
+  "iso-time": "23:59:00",
   date: "2030-12-31",
   time: "23:59:00",
   duration: "PT90S",
