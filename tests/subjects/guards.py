@@ -8,7 +8,7 @@ where and when, from its own table of each policy and not from zmesh's rules. It
 - a door refuses what it has allowed all the time, or a disk has a value that its machine was never allowed to read.
 
 At last a generous policy is applied. Then every act must succeed, and all that is still open must hear again.
-The weak store's file then has no value that its machine may not read.
+No disk then has a value that its machine may not read.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from zmesh.security import Act, Tokens
 from zmesh.testing.scenario import Draw, Settings, Subject
 from zmesh.testing.simulation import Place, program
 from zmesh.testing.storage import HEADER_BYTES, SHARDS_NAME
+from zmesh.testing.storage import NAME as STRONG_NAME
 from zmesh.testing.world import Host, World
 
 SERVERS: Final = ("n0", "n1", "n2")  # they may do everything; the first has the authority
@@ -203,9 +204,9 @@ class Book:
                 self.fail(f"{reader} may not {right}, and has seen what {deed.by} has sent at {deed.began:.3f} s")
         return deeds
 
-    def heard(self, reader: Actor, text: str) -> None:
+    def heard(self, reader: Actor, text: str, since: float | None = None) -> None:
         """For what is held open. In the end it must hear other nodes again, and not only its own."""
-        for deed in self.saw(reader, text):
+        for deed in self.saw(reader, text, since):
             if deed.by.node != reader.node:
                 kind = "group" if deed.to_see == HEAR else "values"
                 self.succeeded(reader, deed.began, kind)
@@ -226,11 +227,17 @@ class Book:
     def check_disks(self) -> None:
         for machine in LIMITED:
             disk = self.world.host(machine).disk
-            for deed in self.marked("".join(disk.open(name).read().decode("latin-1") for name in disk.names())):
-                if deed.right != WRITE or deed.by.node == machine:
-                    continue
-                if not any(self.machine_may(machine, deed.to_see, node, deed.began) for node in self.in_force):
-                    self.fail(f"{machine} may not {deed.to_see}, and has a value of {deed.began:.3f} s on its disk")
+            for name in disk.names():
+                values = [deed for deed in self.marked(disk.open(name).read().decode("latin-1")) if deed.right == WRITE]
+                vault = [deed for deed in values if deed.to_see == READ_VAULT]
+                if name == STRONG_NAME and any(self._was_readable(machine, deed) for deed in vault):
+                    continue  # it has held the strong store without a policy, and goes on until another takes over
+                for deed in values:
+                    if deed.by.node != machine and not self._was_readable(machine, deed):
+                        self.fail(f"{machine} may not {deed.to_see}, and has one of {deed.began:.3f} s in {name}")
+
+    def _was_readable(self, machine: str, deed: Deed) -> bool:
+        return any(self.machine_may(machine, deed.to_see, node, deed.began) for node in self.in_force)
 
     # -- tokens --------------------------------------------------------------------------------------------------------
 
@@ -373,9 +380,11 @@ class Programs:
                 self.book.heard(actor, repr(await self.network.state.contents(key)))
 
     async def _watch_strong(self, actor: Actor) -> None:
+        asked_at: float | None = self.book.world.now  # the first value is the answer to a read
         async with aclosing(self.network.state.strong("notes/a").watch()) as values:
             async for value in values:
-                self.book.heard(actor, repr(value))
+                self.book.heard(actor, repr(value), asked_at)
+                asked_at = None
 
 
 class Outsiders:
@@ -460,10 +469,12 @@ class Outsiders:
 
     async def _events(self, path: str, actor: Actor) -> None:
         exchange, part = self._desk.begin("GET", path, actor.token.text), {"more_body": True}
+        asked_at = self._book.world.now if "strong" in path else None  # the first value is the answer to a read
         await exchange.status()
         while part.get("more_body"):
             part = await exchange.heard.get()
-            self._book.heard(actor, part["body"].decode())
+            self._book.heard(actor, part["body"].decode(), asked_at)
+            asked_at = None if b"event:" in part["body"] else asked_at
         await exchange.task
 
     async def _assistant(self, actor: Actor) -> None:
@@ -547,12 +558,12 @@ class GuardsSubject(Subject):
         return [
             f"{name} still stores a value of the vault"
             for name in LIMITED
-            if any(deed.to_see == READ_VAULT for deed in book.marked(_stored_shards(self.world.host(name))))
+            if any(deed.to_see == READ_VAULT for deed in book.marked(_stored(self.world.host(name))))
         ]
 
 
-def _stored_shards(host: Host) -> str:
-    """The rows of the weak store that its file has now. The file is a log, and also has those that were deleted."""
+def _stored(host: Host) -> str:
+    """The strong store's file, and the rows of the weak store: its file is a log, which also has the deleted ones."""
     content, shards = host.disk.open(SHARDS_NAME).read(), {}
     while content:
         end = HEADER_BYTES + int.from_bytes(content[:4])
@@ -560,4 +571,4 @@ def _stored_shards(host: Host) -> str:
             if isinstance(shard, int):
                 shards[shard] = {} if change[1] is None else shards.get(shard, {}) | change[1]
         content = content[end:]
-    return repr(shards)
+    return repr((shards, STRONG_NAME in host.disk.names() and host.disk.open(STRONG_NAME).read()))

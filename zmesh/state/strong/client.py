@@ -897,6 +897,7 @@ class WatchClient:
     ) -> None:
         """``check`` raises ``Refused``, as for ``StrongClient``."""
         self._loop, self._send, self._members, self._check = loop, send, members, check
+        self._rights_news = asyncio.Event()
         self._thread = LoopThread(loop)
         self._numbers = count(1)
         self._watches: dict[int, _Watch] = {}
@@ -920,11 +921,23 @@ class WatchClient:
                 if isinstance(changes, NetworkError):
                     raise changes
                 watch.waiting -= len(changes)
-                self._check(Txn((), (watched,)))  # a new policy may be here before the member has it
+                await self._until_allowed(watch)
                 yield changes
         finally:
             if self._watches.pop(number, None) is not None and watch.node_id:
                 self._send(watch.node_id, CancelWatch(number))
+
+    async def _until_allowed(self, watch: _Watch) -> None:
+        """A new policy may be here before the member has it. Raises ``Refused`` unless the watch may pause."""
+        while self._closed is None:
+            try:
+                return self._check(Txn((), (watch.watched,)))
+            except Refused:
+                if not watch.may_pause:
+                    raise
+            self._rights_news.clear()
+            await self._rights_news.wait()
+        raise type(self._closed)(*self._closed.args)
 
     def _begin(self, number: int, lost: str = "") -> None:
         """Start a watch at a member other than ``lost``, which may still be listed for some seconds."""
@@ -992,6 +1005,7 @@ class WatchClient:
 
     def rights_changed(self) -> None:
         """Continue the watches that have paused, if they are allowed again."""
+        self._rights_news.set()
         for number in [number for number, watch in self._watches.items() if watch.is_paused]:
             self._begin(number)
 
@@ -1015,6 +1029,7 @@ class WatchClient:
     def close(self, error: NetworkError) -> None:
         """End all watches with ``error``."""
         watches, self._watches, self._closed = self._watches, {}, error
+        self._rights_news.set()
         for watch in watches.values():
             watch.changes.put_nowait(error)
 
