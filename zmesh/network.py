@@ -17,7 +17,7 @@ from collections.abc import (
 from contextlib import aclosing, contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
 from msgspec.structs import replace
 
@@ -69,6 +69,7 @@ _LAST_VALUE: Final = Retention()
 MAX_INCIDENTS: Final = 1000
 P = ParamSpec("P")
 R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
 
 
 class Context(CallContext):
@@ -86,6 +87,15 @@ class Context(CallContext):
 
 class _NoContext:
     """For type checkers: only ``object`` and ``Any`` accept it."""
+
+
+class _TakesAnything(Protocol[P, R_co]):
+    """For type checkers: a function whose first parameter is ``object`` or ``Any``, with all its parameters."""
+
+    @overload
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    @overload
+    def __call__(self, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...
 
 
 class AgentNetwork:
@@ -213,27 +223,27 @@ class AgentNetwork:
         return agent
 
     # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
-    # A first parameter that accepts anything would pass for a Context, so it comes first, and is not checked.
+    # A first parameter that accepts anything would pass for a Context, so it comes first.
     @overload
     def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: Callable[Concatenate[_NoContext, ...], AsyncIterator[R] | Iterator[R]],
+        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
-    ) -> RemoteStream[..., R]: ...
+    ) -> RemoteStream[P, R]: ...
     @overload
     def remote(
         self,
-        function: Callable[Concatenate[_NoContext, ...], Coroutine[Any, Any, R]],
+        function: _TakesAnything[P, Coroutine[Any, Any, R]],
         /,
         **options: Unpack[CallOptions],
-    ) -> Remote[..., R]: ...
+    ) -> Remote[P, R]: ...
     @overload
-    def remote(
-        self, function: Callable[Concatenate[_NoContext, ...], R], /, **options: Unpack[CallOptions]
-    ) -> Remote[..., R]: ...
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,

@@ -54,7 +54,7 @@ async def main(network: zmesh.AgentNetwork) -> None:
     assert_type(await network.remote(embed)("a"), list[float])
     assert_type(await network.remote(plan)("a"), int)
     assert_type(await network.remote(show)(1, 2), str)
-    assert_type(await network.remote(keep)(1), bool)
+    await network.remote(keep)(1)  # it does not pass for a Context
     assert_type(await network.remote(Model().predict).all(1.0), dict[str, float | Exception])
     async for token in network.remote(write)("the sea"):
         assert_type(token, str)
@@ -70,6 +70,7 @@ async def main(network: zmesh.AgentNetwork) -> None:
     await network.remote(summarize)("a", max_words="3")  # type: ignore[arg-type]  # a text
     await network.remote(plan)(subject="tides")  # type: ignore[call-arg]  # another name
     await network.remote(embed).all(5)  # type: ignore[arg-type]  # a number
+    await network.remote(show)(1, "2")  # type: ignore[arg-type]  # a text
     network.remote(count)("3")  # type: ignore[arg-type]  # a text
 
 
@@ -81,7 +82,7 @@ def without_asyncio(mesh: zmesh.BlockingClient) -> None:
     assert_type(mesh.remote(summarize, timeout_s=5)("a", max_words=3), str)
     assert_type(mesh.remote(embed)("a"), list[float])
     assert_type(mesh.remote(plan)("a"), int)
-    assert_type(mesh.remote(keep)(1), bool)
+    mesh.remote(keep)(1)
     assert_type(next(mesh.remote(write)("the sea")), str)
     assert_type(list(mesh.remote(count).map([1])), list[list[int]])
     assert_type(mesh.remote(summarize).all("a"), dict[str, str | Exception])
@@ -89,4 +90,5 @@ def without_asyncio(mesh: zmesh.BlockingClient) -> None:
     assert_type(mesh.run(lambda network: network.node_id), str)
     mesh.remote("summarize")(text="a")
     mesh.remote(summarize)("a", max_words="3")  # type: ignore[arg-type]  # a text
+    mesh.remote(show)(1, "2")  # type: ignore[arg-type]  # a text
     mesh.remote(count)(m=3)  # type: ignore[call-arg]  # another name

@@ -28,7 +28,7 @@ from zmesh.functions.calls import CallOptions
 from zmesh.functions.host import is_serving_here
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.functions.threads import SERVED, check_cancelled
-from zmesh.network import AgentNetwork, Context, _NoContext
+from zmesh.network import AgentNetwork, Context, _TakesAnything
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -74,21 +74,21 @@ class BlockingClient:
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: Callable[Concatenate[_NoContext, ...], AsyncIterator[R] | Iterator[R]],
+        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
-    ) -> BlockingRemoteStream[..., R]: ...
+    ) -> BlockingRemoteStream[P, R]: ...
     @overload
     def remote(
         self,
-        function: Callable[Concatenate[_NoContext, ...], Coroutine[Any, Any, R]],
+        function: _TakesAnything[P, Coroutine[Any, Any, R]],
         /,
         **options: Unpack[CallOptions],
-    ) -> BlockingRemote[..., R]: ...
+    ) -> BlockingRemote[P, R]: ...
     @overload
-    def remote(
-        self, function: Callable[Concatenate[_NoContext, ...], R], /, **options: Unpack[CallOptions]
-    ) -> BlockingRemote[..., R]: ...
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
