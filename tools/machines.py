@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 DEFAULT_MESH = "default"
 NO_NODE = "no node runs here, or none answers: start 'zmesh-node'"
+SILENT = "runs here and does not answer: it reads the decision from the disk when it continues"
 MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "NODE")
 
 
@@ -70,7 +71,10 @@ def decide_alone(choice: ClientChoice, decide: Decide, tell: Tell) -> Iterable[R
     """Decide with the data on this machine. The next node that runs here tells the others."""
     keystore = keystore_of(choice.network_config())
     outcome = decide(keystore.administration())
-    return tell(replace(outcome, reach=keystore.inventory().untold(outcome.concerns, now_ms(), NO_NODE)))
+    reach = keystore.inventory().untold(outcome.concerns, now_ms(), NO_NODE)
+    if silent := [zmesh.security.Unreached(node.node_id, "silent", SILENT) for node in keystore.running()]:
+        reach = zmesh.security.Reach((), (*silent, *reach.unreached))
+    return tell(replace(outcome, reach=reach))
 
 
 # -- the inventory -----------------------------------------------------------------------------------------------------
