@@ -535,8 +535,8 @@ class Keystore:
     def _mesh(self) -> MeshFile:
         if not self.exists():
             raise KeystoreError(
-                f"there is no mesh {self._name!r} in {self._home}: make one with `zmesh init`, or join one with "
-                "`zmesh-node --join STRING`"
+                f"there is no mesh {self._name!r} in {self._home}: run `zmesh-node` once to make or join one. In a "
+                "script, use `zmesh init` or `zmesh-node --join STRING`"
             )
         check_directory(self._home, private=False)
         check_directory(self._directory, private=True)
