@@ -54,6 +54,7 @@ class Mismatch(Exception):
 
 
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
+UNWRITABLE: Final = (msgspec.EncodeError, RecursionError, ValueError, TypeError, OverflowError)
 MISSING: Final = "missing"
 UNKNOWN: Final = "unknown"
 
@@ -102,10 +103,10 @@ def name_of(kind: object) -> str:
 def write(value: object, as_json: bool = False) -> bytes:
     """Raises ``Mismatch``."""
     try:
-        return _write_json(value) if as_json else _write_msgpack(value)
+        return _write_json(value) if as_json else write_quickly(value)
     except RecursionError:
         raise Mismatch("", "nested too deeply, or contains itself") from None
-    except (TypeError, ValueError, OverflowError, msgspec.EncodeError) as error:
+    except UNWRITABLE as error:
         raise Mismatch("", str(error)) from None
 
 
@@ -149,7 +150,8 @@ _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
     (Mapping, dict),
     (range | deque | MappingView, list),
 )
-_write_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=partial(_plain, as_json=False)).encode
+# For the hot path: writes MessagePack, and raises ``UNWRITABLE``. Then ``write`` says what is wrong.
+write_quickly: Final = msgspec.msgpack.Encoder(enc_hook=partial(_plain, as_json=False)).encode
 _write_json: Final = msgspec.json.Encoder(enc_hook=partial(_plain, as_json=True)).encode
 
 

@@ -20,6 +20,7 @@ from zmesh.functions.encoding import (
     MISSING,
     UNKNOWN,
     UNREADABLE,
+    UNWRITABLE,
     Mismatch,
     Payload,
     Reader,
@@ -27,6 +28,7 @@ from zmesh.functions.encoding import (
     name_of,
     readable,
     write,
+    write_quickly,
 )
 from zmesh.functions.schemas import schema_of
 
@@ -128,17 +130,22 @@ class Signature:
 
     def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Only what the caller passes is sent, so the server's defaults apply. Raises ``InvalidArguments``."""
-        if not args:
-            return pack_named(self.name, kwargs)
-        named = dict(zip(self._by_position, args))  # noqa: B905  # a keyword would double the time
-        if kwargs:
-            named.update(kwargs)
-        if len(named) != len(args) + len(kwargs):
+        named: Mapping[str, Any]
+        names, count = self._by_position, len(args)
+        if count == 1 and names:  # the usual call, in a third of the time that ``zip`` takes
+            named = {names[0]: args[0], **kwargs}
+        else:
+            named = dict(zip(names, args), **kwargs) if count else kwargs  # noqa: B905  # a keyword doubles the time
+        if len(named) != count + len(kwargs):
             for name in self._by_position[: len(args)]:
                 if name in kwargs:
                     raise _refusal(self.name, name, "given twice, by position and by name")
             taken = ", ".join(self._by_position) or "nothing"
             raise _refusal(self.name, "", f"got {len(args)} arguments by position, but takes {taken} that way")
+        try:
+            return write_quickly(named)
+        except UNWRITABLE:
+            pass
         return pack_named(self.name, named)
 
     def read_result(self, payload: Payload) -> Any:
@@ -174,6 +181,11 @@ class Signature:
 
     def write_result(self, value: object, as_json: bool) -> bytes:
         """A result or an item. Raises ``TypeError``."""
+        if not as_json:
+            try:
+                return write_quickly(value)
+            except UNWRITABLE:
+                pass
         try:
             return write(value, as_json)
         except Mismatch as error:
