@@ -51,7 +51,7 @@ async def call(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 ECHO, SIZE, METER, TYPED, ARRAY = range(1, 6)  # agents of the serving side
 AGENTS = 4  # that serve one name
-BURSTS = 7  # of each kind of call in one run
+BURSTS = 5  # of each kind of call in one run
 ONE, MANY, LARGE = "cost/1", "cost/500", "cost/1MiB"
 BY_ID, BY_NAME_TO_FOUR, WITH_ARRAY = "async def by id", "async def by name to 4 agents", "an array by id"
 BY_NAME, WITH_CLASS, PLAINLY = "async def by name to 1 agent", "a dataclass each way, by name", "plain def by name"
@@ -63,7 +63,7 @@ class Cost(NamedTuple):
     """A case of processor time."""
 
     in_flight: int
-    count: int  # calls in a burst
+    calls: int  # in a burst
     kinds: tuple[str, ...]  # all are divided by the first, which so shows the noise
 
 

@@ -98,15 +98,14 @@ def compare(results: Results, options: argparse.Namespace) -> None:
     print("", *map(fetch, rivals), sep="\n")
     with ExitStack() as stack:
         identity = stack.enter_context(made_identity()) if rivals else ""
-        times = {"count": int(MEASURED_MS * options.scale), "warmup": int(WARMUP_MS * options.scale)}
+        base = Job("", int(MEASURED_MS * options.scale), 0, int(WARMUP_MS * options.scale), server_key=identity)
         for form in dict.fromkeys(case.partition("/")[0] for case in wanted):
             systems = [(OURS, TLS), *((rival, TLS) for rival in rivals if form in FORMS[rival]), (OURS, UNIX)]
             for number in range(options.runs):
                 first = number % len(systems)
                 for system, way in (*systems[first:], *systems[:first]):
                     for loop in loop_names(options.loop):
-                        job = Job("", size=0, pattern=form, way=way, loop=loop, server_key=identity, **times)
-                        measure_rates(results, system, job)
+                        measure_rates(results, system, replace(base, pattern=form, way=way, loop=loop))
             for case in wanted:
                 if case.startswith(form):
                     results.print_case(case)

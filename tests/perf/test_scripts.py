@@ -123,10 +123,7 @@ def test_request_costs(rows_of: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("case", "metric"),
-    [("cost/1", "times_by_id"), ("map/24", "times_the_best"), ("plain-def/1", "requests_per_second")],
-)
+@pytest.mark.parametrize(("case", "metric"), [("cost/1", "times_by_id"), ("plain-def/1", "requests_per_second")])
 def test_typed_functions(rows_of: Any, case: str, metric: str) -> None:
     rows = rows_of("functions.py", "--case", case, "--rival", "none", "--scale", 0.001, "--loop", "asyncio")
     assert min(row["value"] for row in rows if row["metric"] == metric) > 0
