@@ -179,7 +179,7 @@ def _member_name(schema: Schema) -> str:
     if kind == "array" and "prefixItems" in schema:
         return f"tuple[{', '.join(map(_type_name, schema['prefixItems']))}]"
     if kind == "array":
-        return f"list[{_type_name(schema['items'])}]" if schema.get("items") else "list"
+        return f"list[{_type_name(schema['items'])}]" if schema.get("items") else str(schema.get("format", "list"))
     if kind == "object":
         values = schema.get("additionalProperties")
         return f"dict[str, {_type_name(values)}]" if values else str(schema.get("title", "dict"))

@@ -263,14 +263,34 @@ LITERAL_CHARS: Final = 100_000  # Python's parser is slow, and this runs on a no
 
 def _listed(schema: Schema, word: str) -> list[Any]:
     """An item on each line, or items between commas. A sentence with a comma is one item."""
-    parts = [line for line in word.split("\n") if line.strip()]
-    members = list(alternatives(_item(schema, 0)))
-    has_texts = any(each.get("type") == "string" and not _choices(each) for each in members)
+    lines = _LINE_END.split(word)
+    if schema.get("format") == "ndarray":
+        return _table(lines)
+    parts = [line for line in lines if line.strip()]
+    has_texts = any(each.get("type") == "string" and not _choices(each) for each in alternatives(_item(schema, 0)))
     if len(parts) == 1 and not word.startswith("{") and not (has_texts and " " in word):
         parts = word.split(",")
-    elif members == [{}] and "," in word and not word.startswith("{"):  # the rows of an array
-        return [_listed(schema, row.strip()) for row in parts]
-    return [_from_text(_item(schema, at) or _NUMBER_OR_ANY, part.removesuffix("\r")) for at, part in enumerate(parts)]
+    return [_from_text(_item(schema, at), part) for at, part in enumerate(parts)]
 
 
-_NUMBER_OR_ANY: Final = {"anyOf": [{"type": "number"}, {"type": "object"}, {"type": "array"}]}
+def _table(lines: Sequence[str]) -> list[Any]:
+    """Numbers as spreadsheets and numpy save them. One row or one column gives one dimension."""
+    filled = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("#")}
+    between = next((sign for sign in "\t;," if any(sign in line for line in filled.values())), None)
+    rows = [
+        [_cell(cell, at) for cell in line.rstrip(f"{between or ''} ").split(between)] for at, line in filled.items()
+    ]
+    if len(rows) == 1 or all(len(row) == 1 for row in rows):
+        return [cell for row in rows for cell in row]
+    return rows
+
+
+def _cell(text: str, line: int) -> Any:
+    word = text.strip().strip('"').lower()
+    if (value := _WORDS_IN_TABLES[word] if word in _WORDS_IN_TABLES else _number(word)) is _UNFIT:
+        raise ValueError(f"expected a number such as 1.5 in line {line}, got {text!r:.60}")
+    return value
+
+
+_LINE_END: Final = re.compile(r"\r\n?|\n")
+_WORDS_IN_TABLES: Final = {"nan": None, "true": True, "false": False}

@@ -212,6 +212,7 @@ def test_text_stays_the_text_that_was_typed(kind, text):
         (list[str], "dry_run=a,b|dry_run=1", ["a,b", "1"]),
         (list[int], "dry_run=1, 2", [1, 2]),
         (list[int], "dry_run=", []),
+        (list, "dry_run=a,007,7", ["a", "007", 7]),
         (datetime, "2030-01-02 9:30", datetime.fromisoformat("2030-01-02T09:30:00")),
         (datetime | None, "2030-01-02", datetime.fromisoformat("2030-01-02T00:00:00")),
         (list[time], "9:30,23:05:01", [time(9, 30), time(23, 5, 1)]),
@@ -239,6 +240,11 @@ def test_files_are_read_as_editors_and_spreadsheets_save_them(encoding):
     assert typed(np.ndarray, "@file", file="1,2\r\n3, 4.5\r\n".encode(encoding)).tolist() == [[1, 2], [3, 4.5]]
 
 
+@pytest.mark.parametrize("text", ["1;2;\r;;\r3;4.5;", "1\t2\n3\t4.5", '"1","2"\n"3","4.5"', "# x y\n1e+00 2\n3 4.5\n"])
+def test_array_is_read_from_a_table(text):
+    assert typed(np.ndarray, "@file", file=text.encode()).tolist() == [[1, 2], [3, 4.5]]
+
+
 @pytest.mark.parametrize(
     ("kind", "words", "said"),
     [
@@ -249,6 +255,8 @@ def test_files_are_read_as_editors_and_spreadsheets_save_them(encoding):
         (float, "0,5", "expected `float`, got `str`: '0,5'"),
         (date, "01/02/2030", "expected a date such as '2030-12-31', got '01/02/2030'"),
         (timedelta, "1:30", "expected a duration such as"),
+        (np.ndarray, "1,2\n3,n/a", "expected a number such as 1.5 in line 2, got 'n/a'"),
+        (np.ndarray, "1,5;2,5", "in line 1, got '1,5'"),
         (bool, "maybe", "expected `bool`, got `str`: 'maybe'"),
         (Order, "dry_run.item=a|dry_run.cuont=2", "did you mean 'count'"),
         (Order, "dry_run={item:a}", "put JSON between single quotes"),

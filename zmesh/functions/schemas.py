@@ -28,7 +28,12 @@ def _schema(kind: Any, *, is_result: bool) -> dict[str, Any]:
     if kind is object:
         return {"description": "any value"}
     if is_array_type(kind):
-        return {"type": "array", "items": {}, "description": "an array of numbers, as nested lists"}
+        return {
+            "type": "array",
+            "items": {},
+            "format": "ndarray",
+            "description": "an array of numbers, as nested lists",
+        }
     if issubclass(kind, PurePath):
         return {"type": "string", "format": "path"}
     try:
