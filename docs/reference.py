@@ -126,7 +126,8 @@ INTERNAL: Final[Mapping[str, str]] = {
     "is_offered queues_of members is_there distance_to forget_agents forget close "
     "has_met_nobody certificate_of agents_of",
     "Retention": "new_records",
-    "Rulings": "policy digest data objection evidence_against signed ruling_on next_number merge store note_members",
+    "Rulings": "policy digest data objection evidence_against signed ruling_on next_number merge store note_members "
+    "history read_policy",
     "Simulation": "injector",
     "Statistics": "frozen",
     "StoredNode": "identity",

@@ -39,7 +39,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "model.py": PURE
     | {"base64", "contextvars", "msgspec", "os", "time"},  # now_ms and message ids are the user's convenience
     "incidents.py": PURE | {"msgspec"},
-    "core": PURE | {"msgspec"},  # for its structures alone: see below
+    "core": PURE | {"io", "msgspec"},  # BytesIO; msgspec for its structures alone: see below
     "wire": PURE | {"msgspec", "msgpack"},
     "process": frozenset({"*", "uvloop"}),
     "config.py": frozenset({"*", "msgspec"}),

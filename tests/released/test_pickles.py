@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
+import zmesh.security
 from tests.released.pickles import contents
 from tests.released.surface import RELEASES
 
@@ -55,6 +56,12 @@ def test_values_and_errors_have_their_contents(release):
         except Exception as error:  # noqa: BLE001 - all are listed
             problems.append(f"{kind}: {error!r}")
     assert problems == []
+
+
+def test_policy_of_an_earlier_release_still_decides():
+    (policy,) = [loaded(data) for kind, data, _ in pickled_by(RELEASES[1])["values"] if kind == "Policy"]
+    grant = policy.grants[0]
+    assert policy.find(zmesh.security.Actor("", party=grant.party), grant.act, grant.target) == grant
 
 
 @pytest.mark.slow

@@ -19,8 +19,11 @@ from zmesh.messaging.requests import FollowedRequest, OnProgress
 from zmesh.messaging.routing import Destination
 from zmesh.messaging.turns import ANY_AGENT
 from zmesh.model import Capability
+from zmesh.moved import former_names
 from zmesh.process.loop import LoopThread
 from zmesh.wire.data import Kind, encode_credit
+
+__getattr__ = former_names(__name__, "zmesh.messaging.requester", "RequestOptions")
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span

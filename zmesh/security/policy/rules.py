@@ -174,6 +174,10 @@ class PatternIndex:
 MAX_REMEMBERED: Final = 10_000  # actors and decisions, a few MB; an attacker who invents names can only clear the cache
 
 
+class _Rights:
+    """Pickled policies of earlier releases have these in their caches, which are dropped."""
+
+
 class Grants:
     """Some grants of one act, and the search among them."""
 
@@ -221,6 +225,14 @@ class Policy:
         # groups whose messages must be sealed
         self.sealed_groups = tuple(words_of(Act.PUBLISH, pattern) for pattern in sealed_groups)
         self.needs_audit = needs_audit  # whether ``when-audit-fails = "refuse"``
+        self._index()
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        """A pickle has the indexes and caches of the version that wrote it."""
+        vars(self).update({name: value for name, value in state.items() if not name.startswith("_")})
+        self._index()
+
+    def _index(self) -> None:
         self._sealed, self._sealed_groups = PatternIndex(self.sealed), PatternIndex(self.sealed_groups)
         self._offers = Grants(Act.OFFER, (grant for grant in self.grants if grant.act is Act.OFFER))
         granted: dict[tuple[str, Act], list[Grant]] = {}
