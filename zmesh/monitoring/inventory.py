@@ -141,7 +141,8 @@ class MeshInventory:
             return
         own = self._runtime.node_id
         try:
-            await in_thread((await self._open()).note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
+            if (inventory := await in_thread(self._credentials.inventory)) is not None:
+                await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
         except KeystoreError as error:
             reason = f"'zmesh machines' will lack recent contacts: {error}"
             self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)

@@ -83,16 +83,20 @@ class Tokens:
         self._fresh_until = 0.0
 
     def find(self, text: str, now_ms: int) -> Token | None:
-        """The valid token with this text, or None. Costs one ``stat`` of the file at most."""
+        """The valid token with this text, or None. Costs one ``stat`` of the file."""
         return self.with_digest(hashlib.sha256(text.encode(errors="surrogateescape")).digest(), now_ms)
 
     def with_digest(self, digest: bytes, now_ms: int) -> Token | None:
         """The valid token with this SHA-256 digest, or None."""
+        self._fresh_until = 0.0
         token = self.known().get(digest)
         return token if token is not None and now_ms < token.expires_ms else None
 
     def known(self) -> Mapping[bytes, Token]:
-        """The tokens by their digests, also expired ones. It is the same object until the file changes."""
+        """The tokens by their digests, also expired ones. It is the same object until the file changes.
+
+        ``make`` and ``revoke`` count from when they return. A file that is changed in another way counts within 2 ms.
+        """
         if (now := time.monotonic()) < self._fresh_until:
             return self._known
         try:
