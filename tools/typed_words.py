@@ -275,7 +275,7 @@ def _listed(schema: Schema, word: str) -> list[Any]:
 
 def _table(lines: Sequence[str]) -> list[Any]:
     """Numbers as spreadsheets and numpy save them. One row or one column gives one dimension."""
-    filled = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("#")}
+    filled = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("# ")}
     between = next((sign for sign in "\t;," if any(sign in line for line in filled.values())), None)
     rows = [
         [_cell(cell, at) for cell in line.rstrip(f"{between or ''} ").split(between)] for at, line in filled.items()

@@ -257,6 +257,7 @@ def test_array_is_read_from_a_table(text):
         (timedelta, "1:30", "expected a duration such as"),
         (np.ndarray, "1,2\n3,n/a", "expected a number such as 1.5 in line 2, got 'n/a'"),
         (np.ndarray, "1,5;2,5", "in line 1, got '1,5'"),
+        (np.ndarray, "1\n#N/A", "in line 2"),
         (bool, "maybe", "expected `bool`, got `str`: 'maybe'"),
         (Order, "dry_run.item=a|dry_run.cuont=2", "did you mean 'count'"),
         (Order, "dry_run={item:a}", "put JSON between single quotes"),
