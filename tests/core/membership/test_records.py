@@ -17,6 +17,7 @@ from zmesh.core.membership.messages import (
     MAX_RECORD_BYTES,
     Alive,
     Contact,
+    Hello,
     Left,
     MembershipEffect,
     NotifyRecord,
@@ -252,3 +253,12 @@ def test_records_cost_gossip_no_more_than_their_hashes() -> None:
     assert large.gossip == pytest.approx(small.gossip, rel=0.02)
     assert large.gossip < records / 20
     assert large.by_kind["Records"] < 1.01 * 39 * records, "each record comes to each node once"
+
+
+def test_the_first_view_of_a_node_that_was_alone_names_its_present_record() -> None:
+    pair, newcomer = Pair(others=0), alive("n1", b"")
+    pair.machine.restate(pair.now, record=NEW)
+    pair.take("n1", Hello(newcomer, newcomer.token, 0))
+    pair.wait(0.02)
+    assert list(pair.machine.view.members) == ["n0", "n1"]
+    assert pair.machine.record_of("n0") == NEW

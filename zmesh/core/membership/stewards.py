@@ -308,6 +308,8 @@ class ViewSteward:
         put = [
             a for a in self.alive.values() if state.is_news(a) and a.node_id not in dropped and a.node_id not in waiting
         ]
+        if put and self._has_changed_alone():
+            put.append(state.own)  # the record of its earlier statement is gone, and a newcomer would wait for it
         self._cool_down(decided, dropped)
         self.alive = {node_id: a for node_id, a in self.alive.items() if node_id in waiting}
         self.conflicts = {node_id: r for node_id, r in self.conflicts.items() if node_id in waiting}
@@ -316,6 +318,12 @@ class ViewSteward:
         self._first_at = now if self.alive else FOREVER
         self._plan()
         return put, list(dropped.values())
+
+    def _has_changed_alone(self) -> bool:
+        """Whether this node has a later version than its view shows: it proposes none while it is alone."""
+        state, own = self.state, self.state.own
+        is_alone = len(state.view) == 1 and state.is_in_force(own.node_id, own.incarnation, own.life)
+        return is_alone and own.node_id not in self.alive and state.is_news(own)
 
     def needed(self, suspect: Suspect, accusers: int) -> int:
         """The required number of accusers: a majority of the observers that answered, and at least the quorum."""
