@@ -37,6 +37,9 @@ def exported() -> dict[object, set[str]]:
     return found
 
 
+LOADED_LATE = {"State": zmesh.State, "Coordination": zmesh.Coordination}
+
+
 def classes_in(annotation) -> Iterator[type]:
     if isinstance(annotation, list | tuple):
         for each in annotation:
@@ -56,7 +59,7 @@ def arguments_of_callbacks(annotation) -> list[object]:
 
 def handed_out_by(function) -> list[object]:
     """What it returns or yields, and what it passes to the program's functions."""
-    hints = typing.get_type_hints(function, localns={"pycrdt": pycrdt})
+    hints = typing.get_type_hints(function, localns={"pycrdt": pycrdt} | LOADED_LATE)
     return [hints.pop("return", None), *map(arguments_of_callbacks, hints.values())]
 
 

@@ -27,8 +27,10 @@ else:
         if name.startswith("__") and name != "__all__":  # tools ask every module for such names
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         api = _load("zmesh.api")
-        globals().update({each: getattr(api, each) for each in api.__all__}, __all__=api.__all__)
-        if name not in globals():
+        globals().update({each: vars(api)[each] for each in api.__all__ if each in vars(api)}, __all__=api.__all__)
+        if name in api.__all__:
+            globals()[name] = getattr(api, name)
+        elif name not in globals():
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         return globals()[name]
 

@@ -1,15 +1,13 @@
 """The public names of ``zmesh``."""
 
+from typing import TYPE_CHECKING
+
 from zmesh.blocking.client import BlockingClient, connect
 from zmesh.blocking.remotes import BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.config import NetworkConfig, Timings
-from zmesh.coordinator.coordination import Coordination, Holder
 from zmesh.coordinator.coordinator import Unfinished
-from zmesh.coordinator.keyed import KeyedAgent, KeyedAgents
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
-from zmesh.coordinator.singletons import Singleton
 from zmesh.core.life import Loss, LossCause
-from zmesh.core.strong import KeyValue
 from zmesh.errors import (
     AddressInUse,
     AgentExists,
@@ -43,6 +41,7 @@ from zmesh.functions.encoding import pack, unpack
 from zmesh.functions.marking import function
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.incidents import Incident, IncidentKind
+from zmesh.lazy import find
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.messages import StoredDeadLetters, once
@@ -75,24 +74,51 @@ from zmesh.node import AuthorityMember, NetworkInfo
 from zmesh.process.loop import event_loop_name, run
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry, RegistryEvent, RegistryEventKind, RegistryView
-from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
-from zmesh.state.state import State
-from zmesh.state.strong.store import (
-    ElectedLeader,
-    Election,
-    Fence,
-    Lock,
-    StrongMember,
-    StrongStatus,
-    StrongValue,
-    Transaction,
-)
-from zmesh.state.values import Counter, Document, Flag, MultiRegister, Register, Resolution, SharedMap, SharedSet
 from zmesh.statistics import Durations, NodeActivity, Statistics
 from zmesh.storage.files import JournalLoss
 from zmesh.storage.messages import DeadLetter
 from zmesh.version import __version__
 from zmesh.wire.data import Progress
+
+if TYPE_CHECKING:
+    from zmesh.coordinator.coordination import Coordination, Holder
+    from zmesh.coordinator.keyed import KeyedAgents
+    from zmesh.coordinator.keyed_runner import KeyedAgent
+    from zmesh.coordinator.singletons import Singleton
+    from zmesh.core.strong import KeyValue
+    from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
+    from zmesh.state.state import State
+    from zmesh.state.strong.store import (
+        ElectedLeader,
+        Election,
+        Fence,
+        Lock,
+        StrongMember,
+        StrongStatus,
+        StrongValue,
+        Transaction,
+    )
+    from zmesh.state.values import Counter, Document, Flag, MultiRegister, Register, Resolution, SharedMap, SharedSet
+else:
+
+    def __getattr__(name: str) -> object:
+        """The names above, of shared state and coordination, are loaded on first use: see ``zmesh/state/late.py``."""
+        if name not in __all__:
+            raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
+        return find(name, _LATE_MODULES)
+
+
+_LATE_MODULES = (
+    "zmesh.core.strong",
+    "zmesh.state.strong.store",
+    "zmesh.state.values",
+    "zmesh.state.state",
+    "zmesh.state.backup",
+    "zmesh.coordinator.singletons",
+    "zmesh.coordinator.keyed_runner",
+    "zmesh.coordinator.keyed",
+    "zmesh.coordinator.coordination",
+)
 
 __all__ = [
     "AddressInUse",

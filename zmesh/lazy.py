@@ -3,19 +3,36 @@
 import gc
 import os
 import threading
+from collections.abc import Iterable
+from functools import cache
 from importlib import import_module
 from types import ModuleType
 
-# A fork waits for an import in another thread: the child would wait for ever for the half-made module.
 _loading = threading.RLock()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_loading.acquire, after_in_parent=_loading.release, after_in_child=_loading.release)
+
+
+@cache
+def _let_forks_wait() -> None:
+    """A fork waits for an import in another thread: the child would wait for ever for the half-made module."""
+    import_module("logging")  # a fork takes the locks in reverse order, and an import needs that of logging
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=_loading.acquire, after_in_parent=_loading.release, after_in_child=_loading.release)
 
 
 def load(name: str) -> ModuleType:
     """Import a large module. Imports make little garbage, and looking for it would take a seventh of their time."""
+    _let_forks_wait()
     with _loading:
         return _without_collector(name)
+
+
+def find(name: str, modules: Iterable[str]) -> object:
+    """Load the modules in turn until one defines a class or function of this name, and return that."""
+    for module in modules:
+        found = getattr(load(module), name, None)
+        if getattr(found, "__module__", None) == module:
+            return found
+    raise AttributeError(f"no module of zmesh defines {name!r}")
 
 
 def _without_collector(name: str) -> ModuleType:

@@ -17,12 +17,23 @@ from collections.abc import (
 from contextlib import aclosing, contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from msgspec.structs import replace
 
 from zmesh.config import NetworkConfig, parse_peer_addresses
-from zmesh.coordinator.coordination import Coordination
 from zmesh.coordinator.coordinator import Unfinished
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
@@ -57,9 +68,12 @@ from zmesh.security.audit_check import AuditVerdict
 from zmesh.security.inventory import InventoryListing
 from zmesh.security.reach import Reach
 from zmesh.security.sealing import Unsealed, purpose_of_data
-from zmesh.state.state import State
 from zmesh.statistics import NodeActivity, Statistics
 from zmesh.storage.messages import DeadLetter
+
+if TYPE_CHECKING:  # see ``zmesh/state/late.py``
+    from zmesh.coordinator.coordination import Coordination
+    from zmesh.state.state import State
 
 __all__ = ["AgentNetwork", "Context"]
 
@@ -107,6 +121,8 @@ class AgentNetwork:
             agent = await network.register_agent(capabilities=["summarize"], handler=summarize)
     """
 
+    _delays_state: ClassVar[bool] = False  # see ``Node``
+
     def __init__(self, config: NetworkConfig | None = None, planes: Planes | None = None) -> None:
         """``planes`` default to the ZeroMQ ones; simulations pass their own. Raises ``ConfigurationError``."""
         self._planes = planes
@@ -152,7 +168,7 @@ class AgentNetwork:
             planes = ZmqPlanes()
         credentials = await planes.take_credentials(self.config)
         try:
-            node = Node(self.config, planes, credentials, self._report)
+            node = Node(self.config, planes, credentials, self._report, delays_state=self._delays_state)
         except BaseException:
             credentials.release()
             raise

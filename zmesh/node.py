@@ -7,22 +7,22 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import msgspec
 from msgspec.structs import replace
 
 from zmesh.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_address, parse_peer_address
-from zmesh.coordinator.coordination import Coordination
 from zmesh.coordinator.coordinator import Coordinator, Maintenance, PeerCache, flushed, take_later_number
 from zmesh.coordinator.mesh_policy import MeshPolicy
 from zmesh.coordinator.pairing import Greeting, NearbyMesh, Pairing, how_to_join
 from zmesh.coordinator.partitions import Partitions
-from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges, Tenure
+from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges, StrongPart, Tenure
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, PeerNotice, RolesNotice, endpoint_of
+from zmesh.lazy import load
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
@@ -48,10 +48,13 @@ from zmesh.security.inventory import named_roles, role_warnings
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Sealer
-from zmesh.state.state import StateHost
-from zmesh.state.strong.voters import tenure_of
+from zmesh.state.late import LateStart
 from zmesh.statistics import Statistics
 from zmesh.upkeep.file_service import FileService
+
+if TYPE_CHECKING:  # see ``zmesh/state/late.py``
+    from zmesh.coordinator.coordination import Coordination
+    from zmesh.state.state import StateHost
 
 logger = logging.getLogger("zmesh")
 
@@ -97,6 +100,22 @@ ANSWERS: Final = (  # incidents that prove that a node answered
 )
 
 
+def _tenure_of(config: NetworkConfig, *, is_worker: bool) -> Tenure:
+    """What a node says of itself."""
+    if config.client or config.voter is False:
+        return Tenure.NO_VOTE
+    if config.voter:
+        return Tenure.STAYS
+    if is_worker:
+        return Tenure.WORKER
+    return Tenure.UNNAMED if config.node_id is None else Tenure.NAMED
+
+
+def _load_state() -> None:
+    load("zmesh.state.state")
+    load("zmesh.coordinator.coordination")
+
+
 class Node:
     """All components of a node, from joining to leaving."""
 
@@ -106,8 +125,16 @@ class Node:
         planes: Planes,
         credentials: NodeCredentials,
         report: Callable[[Incident], None],
+        *,
+        delays_state: bool = False,
     ) -> None:
-        """Open the planes. Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open."""
+        """Open the planes. Raises ``ConfigurationError``, ``AddressInUse``, and then leaves nothing open.
+
+        With ``delays_state``, a client creates shared state and coordination when they are first needed.
+        """
+        is_late = delays_state and config.client and config.strong is None
+        if not is_late:
+            _load_state()
         escape_logs()
         self.config = config
         self.is_leaving = False
@@ -154,10 +181,11 @@ class Node:
         )
         self.durable = self._make_durable()
         self._files = FileService(credentials.directory, self.durable, self.registry, self.auditor, self._incidents)
-        self.shared = self._make_shared()
+        self._late_start: LateStart | None = None
+        self._shared = None if is_late else self._make_shared()
         self.messenger = self._make_messenger()
-        self._partitions = Partitions(self.plane.runtime, self.registry, self.shared.has_majority)
-        self.coordination = self._make_coordination()
+        self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
+        self._coordination = None if is_late else self._make_coordination()
         self.maintenance = self._make_maintenance()
         self.activity = MeshActivity(self.plane, self.registry, self._link_to, self.statistics, self.problems)
         self.inventory = MeshInventory(self.plane, self.registry, credentials, self._link_to)
@@ -186,6 +214,26 @@ class Node:
     @property
     def _identity(self) -> Identity:
         return self.credentials.identity
+
+    @property
+    def shared(self) -> StateHost:
+        return self._shared or self.begin_state()[0]
+
+    @property
+    def coordination(self) -> Coordination:
+        return self._coordination or self.begin_state()[1]
+
+    def begin_state(self) -> tuple[StateHost, Coordination]:
+        """Create and start what ``delays_state`` has left out, if anything. Call this on the event loop."""
+        if self._shared is None or self._coordination is None:
+            _load_state()
+            self._shared = self._make_shared()
+            self._coordination = self._make_coordination()
+            self._shared.start()
+        return self._shared, self._coordination
+
+    def _has_majority(self) -> bool | None:
+        return None if self._shared is None else self._shared.has_majority()
 
     def _report(self, incident: Incident) -> None:
         """Record an incident in the audit log, and report it to the user. All incidents of this node pass here."""
@@ -269,6 +317,8 @@ class Node:
         )
 
     def _make_shared(self) -> StateHost:
+        from zmesh.state.state import StateHost
+
         return StateHost(
             self.plane,
             self.registry,
@@ -385,8 +435,8 @@ class Node:
     def statistics(self) -> Statistics:
         """See ``AgentNetwork.statistics``."""
         plane, unfinished = self.plane, self.maintenance.unfinished()
-        is_voter, leader = self.shared.strong_membership()
-        status = self.coordination.status()
+        is_voter, leader = (False, "") if self._shared is None else self._shared.strong_membership()
+        status = self._partitions.status
         return replace(
             plane.runtime.statistics.frozen(),
             handlers_running=unfinished.handlers,
@@ -425,6 +475,8 @@ class Node:
         return self.plane.links.link_to_incarnation(node_id, self.registry.incarnation_of(node_id))
 
     def _make_coordination(self) -> Coordination:
+        from zmesh.coordinator.coordination import Coordination
+
         return Coordination(
             self.shared.strong.client,
             self.plane,
@@ -440,7 +492,8 @@ class Node:
             self.plane,
             self.registry,
             self.messenger.local,
-            self.coordination,
+            lambda: self.coordination,
+            lambda: 0 if self._coordination is None else self._coordination.unfinished,
             self._link_to,
             announce=lambda is_on: self._change_record(maintenance=is_on),
             settling_s=self._settling_s,
@@ -453,8 +506,8 @@ class Node:
         await self.policy.start(self._planes.policy())
         identity, self._addresses = self._identity, addresses
         self.record = self.record.changed(
-            strong=self.shared.part,
-            tenure=tenure_of(self.config, is_worker=self.record.tenure == Tenure.WORKER),
+            strong=StrongPart.NONE if self._shared is None else self._shared.part,
+            tenure=_tenure_of(self.config, is_worker=self.record.tenure == Tenure.WORKER),
             voter_count=self.config.voter_count or 0,
         )
         self.record = replace(self.record, tells_rulings=True)
@@ -464,7 +517,10 @@ class Node:
         self.auditor.start()
         self.messenger.groups.start()
         await self.durable.start()
-        self.shared.start()
+        if self._shared is None:
+            self._late_start = LateStart(self.plane, lambda: self.shared.channel)
+        else:
+            self._shared.start()
         self._files.start()
         if self.config.node_id is None and not self.config.client:
             self.plane.runtime.tasks.spawn(report_messages_elsewhere(self.credentials.idle_journals, self._incidents))
@@ -624,13 +680,16 @@ class Node:
         self.is_leaving = True
         await self._tasks.close()
         drain_s = self.plane.runtime.patient(DRAIN_TIMEOUT_S)
-        await self.coordination.leave(drain_s)
-        await self.shared.step_down()
+        if self._coordination is not None:
+            await self._coordination.leave(drain_s)
+        if self._shared is not None:
+            await self._shared.step_down()
         await self.durable.hand_over(drain_s)
         self.durable.stop_delivering()
         await self.plane.mailboxes.stop_handlers(leaving)  # their last writes still reach other nodes
         self.messenger.groups.trees.leave()
-        await self.shared.leave()
+        if self._shared is not None:
+            await self._shared.leave()
         self.policy.leave()
         if not self.config.client:
             await self.inventory.leave()
@@ -655,7 +714,10 @@ class Node:
         self.messenger.groups.close(farewell)
         self.durable.leave(farewell)
         self.messenger.close(farewell)
-        await self.shared.close(farewell)
+        if self._shared is not None:
+            await self._shared.close(farewell)
+        if self._late_start is not None:
+            self._late_start.close()
         await self.plane.close(leaving)
         await self.durable.close()
         await self._planes.stop_control()

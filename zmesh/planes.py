@@ -7,9 +7,9 @@ interfaces.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol, Unpack
+from typing import TYPE_CHECKING, NamedTuple, Protocol, Unpack
 
 from zmesh.config import NetworkConfig
 from zmesh.core.membership.messages import AuthorityPart, NodeRecord, RecordChanges
@@ -22,11 +22,12 @@ from zmesh.security.audit import AuditFiles
 from zmesh.security.inventory import Inventory
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
-from zmesh.state.strong.absence import VoterMemory
-from zmesh.state.strong.disk import MemberFileStorage, MemberStorage
-from zmesh.state.weak_store import ShardsStorage, StoredShards
 from zmesh.statistics import ControlStatistics
 from zmesh.storage.messages import MessageStorage
+
+if TYPE_CHECKING:  # see ``zmesh/state/late.py``
+    from zmesh.state.strong.disk import MemberStorage
+    from zmesh.state.weak_store import ShardsStorage
 
 
 class StateStorage(NamedTuple):
@@ -38,7 +39,17 @@ class StateStorage(NamedTuple):
     @classmethod
     def of(cls, files: StateFiles) -> StateStorage:
         """The storage in these files."""
+        from zmesh.state.strong.disk import MemberFileStorage
+        from zmesh.state.weak_store import StoredShards
+
         return cls(StoredShards(files.weak), MemberFileStorage(files.strong))
+
+
+class VoterMemory(NamedTuple):
+    """Keeps the names of the voters on this machine, for nodes that start while no member is up."""
+
+    recall: Callable[[], Sequence[str]]  # raises ``KeystoreError``
+    keep: Callable[[Sequence[str]], Awaitable[None]]  # too
 
 
 class AuthorityHolder(NamedTuple):

@@ -105,8 +105,10 @@ def test_a_blocked_node_does_not_keep_the_program_from_ending(worker):
 
 @pytest.mark.slow
 def test_a_first_answer_beside_a_running_node_needs_no_slow_import(worker):
-    never = "import zmesh.discovery.search as search; search.MDNS_DELAY_S = 3600"  # however slow this machine is
+    never = "import zmesh.discovery.search as a, zmesh.state.late as b; a.MDNS_DELAY_S = b.DELAY_S = 3600"  # under load
     loaded = set(output_of(worker, "import sys; call(1); print(*sys.modules)", never, mdns="yes"))
     assert "zmesh.node" in loaded
     slow = "aiohttp cryptography ctypes.util difflib numpy opentelemetry pydantic spake2 tempfile tomllib zeroconf"
     assert loaded.isdisjoint([*slow.split(), "zmesh.gateway", "zmesh.tools"])
+    state = "coordinator.coordination core.crdt core.raft core.strong state.state state.strong state.weak_store"
+    assert loaded.isdisjoint(f"zmesh.{name}" for name in state.split())

@@ -212,10 +212,16 @@ class BlockingClient:
             if self._is_closed:
                 raise NotJoined("this client is closed: make another one with zmesh.connect()")
             if self._node is None or self._node.is_ended:
-                node = NodeThread(AgentNetwork(_of_client(self._config or NetworkConfig())))
+                node = NodeThread(_ClientNetwork(_of_client(self._config or NetworkConfig())))
                 node.start()
                 self._node = node
             return self._node
+
+
+class _ClientNetwork(AgentNetwork):
+    """Calls of functions need no shared state, and programs get at the network only by ``run``, which begins it."""
+
+    _delays_state = True
 
 
 def _of_client(config: NetworkConfig) -> NetworkConfig:
@@ -233,6 +239,7 @@ async def _functions(network: AgentNetwork, name: str | None) -> list[FunctionIn
 
 async def _run(bridge: Bridge, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     try:
+        bridge.network._own.begin_state()
         result = work(bridge.network, *args, **kwargs)
         return await result if inspect.isawaitable(result) else result
     finally:

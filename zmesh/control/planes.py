@@ -38,7 +38,7 @@ from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, Keys
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, SharedPlaneState
 from zmesh.model import now_ms
-from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
+from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage, VoterMemory
 from zmesh.process.forks import is_worker, listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
 from zmesh.process.memory import keep_freed_memory
@@ -65,7 +65,6 @@ from zmesh.security.certificates import decode_chain
 from zmesh.security.inventory import Inventory
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
-from zmesh.state.strong.absence import VoterMemory
 from zmesh.storage.messages import MessageFile, MessageStorage
 from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.tls import tls_socket

@@ -14,13 +14,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import islice
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 from msgspec.structs import asdict
 
 from zmesh.config import Timings, nearest, parse_peer_address
-from zmesh.coordinator.coordination import Coordination
 from zmesh.coordinator.partitions import Partitions
 from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import MemberEventKind, NodeRecord
@@ -60,6 +59,9 @@ from zmesh.security.access import explain_refusal
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.wire.data import MAX_DETAIL_CHARS, AskDrain, DrainReport
+
+if TYPE_CHECKING:  # see ``zmesh/state/late.py``
+    from zmesh.coordinator.coordination import Coordination
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
@@ -461,7 +463,8 @@ class Maintenance:
         plane: DataPlane,
         registry: Registry,
         local: LocalOutbox,
-        coordination: Coordination,
+        coordination: Callable[[], Coordination],
+        unfinished_work: Callable[[], int],
         link_to: Callable[[str], Link],
         announce: Callable[[bool], None],
         settling_s: float,
@@ -474,7 +477,7 @@ class Maintenance:
         self._links = plane.links
         self._mailboxes = plane.mailboxes
         self._local = local
-        self._coordination = coordination
+        self._coordination, self._unfinished_work = coordination, unfinished_work
         self._announce = announce
         self._settling_s = settling_s
         self._since: float | None = None
@@ -497,9 +500,9 @@ class Maintenance:
             self._is_announced = is_on
             self._announce(is_on)
             if is_on:
-                self._runtime.tasks.spawn(self._coordination.rest())
+                self._runtime.tasks.spawn(self._coordination().rest())
             else:
-                self._coordination.resume()
+                self._coordination().resume()
 
     async def drain(self, timeout_s: float) -> Unfinished:
         """See ``AgentNetwork.drain``."""
@@ -591,7 +594,7 @@ class Maintenance:
             handlers=sum(mailbox.running for mailbox in mailboxes),
             queued=sum(mailbox.queued for mailbox in mailboxes) + self._local.unacknowledged,
             unacknowledged=sum(link.unacknowledged for link in links if link.is_reachable),
-            work=self._coordination.unfinished,
+            work=self._unfinished_work(),
         )
 
 

@@ -59,7 +59,7 @@ class Channel:
         self._link_to = link_to
         self._queues: dict[str, _StateQueue] = {}
         self._receivers: dict[int, Callable[[str, bytes], None]] = {}
-        dispatcher.register(self._receive, Kind.STATE)
+        dispatcher.register(self.receive, Kind.STATE)
         runtime.call_each_tick(self._tick)
 
     def listen(self, service: Service, receive: Callable[[str, bytes], None]) -> None:
@@ -126,7 +126,8 @@ class Channel:
         finally:
             queue.is_busy = False
 
-    def _receive(self, outbox: Outbox, run: Run, _share: int, _creditor: object) -> int:
+    def receive(self, outbox: Outbox, run: Run, _share: int, _creditor: object) -> int:
+        """The ``RecordReceiver`` of STATE records."""
         for payload in run.payloads:
             receive = self._receivers.get(payload[0]) if payload else None
             if receive is None:

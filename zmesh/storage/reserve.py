@@ -194,9 +194,11 @@ def with_shared_reserve(path: Path, write: Callable[[], T]) -> T:
     try:
         return write()
     except OSError as error:
+        if error.errno not in FULL:
+            raise
         found = [each / SHARED_NAME for each in path.parents[:LEVELS] if (each / SHARED_NAME).is_file()]
         found = [each for each in found if each.with_name("mesh.msgpack").exists()]
-        if error.errno not in FULL or not found:
+        if not found:
             raise
     with Reserve(found[0]).lent(SHARED_BYTES):
         return write()

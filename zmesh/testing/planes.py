@@ -53,14 +53,13 @@ from zmesh.interfaces import (
     RenumberNotice,
     SubscriberReceiver,
 )
-from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage
+from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage, VoterMemory
 from zmesh.security import Authority, Identity, RunningNode, fingerprint_of
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.keys import z85_encode
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
-from zmesh.state.strong.absence import VoterMemory
 from zmesh.statistics import ControlStatistics
 from zmesh.testing.authority import SimulatedRulings, administration_of, mesh_id_of, rulings_of
 from zmesh.testing.loop import VirtualLoop

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 from zmesh.core.membership.messages import NodeRecord, StrongPart, Tenure
 from zmesh.core.raft import RaftStatus
 from zmesh.errors import KeystoreError, MinorityPartition
+from zmesh.planes import VoterMemory
 from zmesh.process.tasks import Tasks
 from zmesh.registry.registry import Registry, StartupPeers
 
@@ -21,13 +22,6 @@ CHECK_S: Final = 1.0  # between two checks of a store that is in doubt
 OPENING_S: Final = 10.0  # how long voters may be up before they have opened their files
 INFORMANTS: Final = 3  # the nodes that are asked whether there is a store, if no member is up
 USUAL_VOTERS: Final = 3  # the most that a leader of an earlier version chooses
-
-
-class VoterMemory(NamedTuple):
-    """Keeps the names of the voters on this machine, for nodes that start while no member is up."""
-
-    recall: Callable[[], Sequence[str]]  # raises ``KeystoreError``
-    keep: Callable[[Sequence[str]], Awaitable[None]]  # too
 
 
 def explain_missing(missing: Sequence[str]) -> str:

@@ -17,12 +17,13 @@ from zmesh.core.raft import ChangeResult, Configuration, RaftSettings, RaftStatu
 from zmesh.core.strong import Put, Range, ReadResult, Txn
 from zmesh.errors import NetworkError
 from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.planes import VoterMemory
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security.access import AccessControl
 from zmesh.state.channel import Channel, Service
-from zmesh.state.strong.absence import MEETING_S, Attendance, VoterMemory
+from zmesh.state.strong.absence import MEETING_S, Attendance
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
 from zmesh.state.strong.disk import MemberStorage
 from zmesh.state.strong.guard import PLACING, StrongGuard, needs_of

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from zmesh.config import NetworkConfig
 from zmesh.core.membership.messages import NodeRecord, Tenure
 from zmesh.core.raft import Configuration
 from zmesh.core.strong import KeyValue
@@ -37,17 +36,6 @@ class VoterSettings(Struct, frozen=True):
     replace_after_s: float = 10.0  # how long a member must be gone before a spare node replaces it,
     drop_after_s: float = 60.0  # and before it is removed without a replacement, if there is no spare node
     together_s: float = 5.0  # a voter that leaves trusts a node that has started no later than this after it
-
-
-def tenure_of(config: NetworkConfig, *, is_worker: bool) -> Tenure:
-    """What a node says of itself."""
-    if config.client or config.voter is False:
-        return Tenure.NO_VOTE
-    if config.voter:
-        return Tenure.STAYS
-    if is_worker:
-        return Tenure.WORKER
-    return Tenure.UNNAMED if config.node_id is None else Tenure.NAMED
 
 
 class AvailableNode(NamedTuple):
