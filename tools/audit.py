@@ -21,7 +21,16 @@ from zmesh.errors import KeystoreError, NetworkError, UsageError
 from zmesh.model import now_ms
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Incomplete, Report
-from zmesh.tools.options import SWITCH, Argument, ClientChoice, Reports, disk_command, keystore_of, network_command
+from zmesh.tools.options import (
+    SWITCH,
+    Argument,
+    ClientChoice,
+    Reports,
+    disk_command,
+    duration,
+    keystore_of,
+    network_command,
+)
 from zmesh.tools.output import clock_time
 from zmesh.tools.reach import gathered, told
 
@@ -111,7 +120,7 @@ def _append(name: str, choice: ClientChoice, arguments: Mapping[str, object], er
         who=zmesh.security.acting_user(),
         target=" ".join([name, *given]),
         outcome="done" if error is None or isinstance(error, Incomplete) else "failed",
-        detail=str(error or ""),
+        detail=str(error or "").removeprefix("done, "),
     )
     keystore.audit().append([act], may_use_reserve=True)
 
@@ -209,22 +218,25 @@ def _accepted(machine: str | None, reach: Reach) -> Iterator[Report]:
 
 # -- asking ------------------------------------------------------------------------------------------------------------
 
-_UNITS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 DAY_S: Final = 86_400
 
 
 def parse_moment(text: str) -> int:
-    """Parse a time to ms since the epoch: ``90m`` or ``2d`` ago, ``today``, ``yesterday``, or a date (with a time)."""
-    if span := re.fullmatch(r"(\d{1,6})([smhdw])", text):
-        return now_ms() - int(span[1]) * _UNITS[span[2]] * 1000
+    """Parse a time to ms since the epoch: ``2d`` ago, ``14:30``, ``today``, ``yesterday``, or a date (with a time)."""
+    with contextlib.suppress(ValueError):
+        return max(0, now_ms() - int(duration(text.removesuffix("ago")).total_seconds() * 1000))
     today = datetime.datetime.combine(datetime.date.today(), datetime.time())  # in local time
     days = {"today": 0, "yesterday": 1}
+    written = text
+    if clock := re.fullmatch(r"(\d\d?)(:\d\d(?::\d\d)?)", text):
+        written = f"{today.date()}T{clock[1]:0>2}{clock[2]}"
     try:
-        moment = today - datetime.timedelta(days=days[text]) if text in days else datetime.datetime.fromisoformat(text)
+        is_day = text in days
+        moment = today - datetime.timedelta(days=days[text]) if is_day else datetime.datetime.fromisoformat(written)
         return int(moment.timestamp() * 1000)
     except ValueError:
         raise UsageError(
-            f"{text!r} is not a time: write 2h or 3d (ago), today, yesterday, 2026-05-31 or 2026-05-31T14:30"
+            f"{text!r} is not a time: write 2h or 3d (ago), 14:30, today, yesterday, 2026-05-31 or 2026-05-31T14:30"
         ) from None
 
 

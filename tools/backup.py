@@ -84,8 +84,14 @@ def _cautions(restored: RestoredMachine) -> Iterator[str]:
     if restored.withdrawn:
         yield f"open invitations may have been used since, and are withdrawn ({restored.withdrawn}): invite again"
     if restored.tokens:
-        names = ", ".join(restored.tokens[:NAMED_TOKENS]) + ", ..." * (len(restored.tokens) > NAMED_TOKENS)
-        yield f"these tokens are valid, even if they were revoked since: {names}. 'zmesh revoke-token NAME' ends one"
+        more = len(restored.tokens) - NAMED_TOKENS
+        names = ", ".join(restored.tokens[:NAMED_TOKENS])
+        if more > 0:
+            names += f" and {more:,} more, which 'zmesh tokens' lists"
+        yield (
+            f"these tokens are valid, even if they were revoked since: {names}. End those with "
+            "'zmesh revoke-token NAME' before you start a gateway"
+        )
     if restored.has_authority or not restored.is_alone:
         yield (
             "later revocations and policies come back only from a member that knows them: check 'zmesh revoked' and "

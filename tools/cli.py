@@ -151,9 +151,10 @@ def shell_parser() -> Parser:
             added = groups[""].add_parser(group, help=GROUPS[group], description=GROUPS[group], epilog=_EPILOG)
             groups[group] = added.add_subparsers(dest="action", required=True, metavar="COMMAND")
         added = groups[group].add_parser(name, help=command.help, description=command.help, epilog=_EPILOG)
-        # For commands on the shared state, --strong is a switch.
-        add_flags(added, [each for each in CLIENT_SETTINGS if (group, each.key) != ("state", "strong")])
         command.add_arguments(added)
+        # For commands on the shared state, --strong is a switch.
+        settings = [each for each in CLIENT_SETTINGS if (group, each.key) != ("state", "strong")]
+        add_flags(added.add_argument_group("settings of all commands"), settings)
         added.set_defaults(chosen=command)
     return parser
 

@@ -77,7 +77,9 @@ def _parse_address(text: str) -> str:
 @network_command(
     "invite",
     "print a join string for 'zmesh-node --join' on the next machine; or list invitations, or withdraw one",
-    Argument("--valid", "how long the string is good for (default: 3600)", "SECONDS", seconds, {"default": 3600}),
+    Argument(
+        "--valid", "how long the string is good for: 600, 2h, 7d (default: 1h)", "SECONDS", seconds, {"default": 3600}
+    ),
     Argument("--machines", "how many machines can join with it (default: 1)", "N", whole_number, {"default": 1}),
     Argument(
         "--address",

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
+from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -241,7 +243,7 @@ _HABITS = {  # commands of other programs, and the equivalents here
 }
 
 
-def add_flags(parser: argparse.ArgumentParser, settings: Sequence[Setting]) -> None:
+def add_flags(parser: argparse._ActionsContainer, settings: Sequence[Setting]) -> None:
     """Add a flag for each setting, whose help names the variable and the key."""
     for setting in settings:
         described = f"{setting.help} [{setting.variable}{', ' + setting.key if setting.in_file else ''}]"
@@ -394,7 +396,34 @@ def parse_as(parse: Callable[[str], T], wanted: str) -> Callable[[str], T]:
     return parsed
 
 
-seconds, whole_number = parse_as(positive, ValueKind.SECONDS.value), parse_as(count, ValueKind.COUNT.value)
+_UNITS = {
+    "weeks": "w|weeks?",
+    "days": "d|days?",
+    "hours": "h|hours?",
+    "minutes": "m|min|minutes?",
+    "seconds": "s|sec|seconds?",
+    "milliseconds": "ms",
+}
+_DURATION = "".join(rf"(?:(?P<{name}>[\d.]+) ?(?:{spellings}) ?)?" for name, spellings in _UNITS.items())
+
+
+def duration(text: str) -> timedelta:
+    """Parse a duration with units, such as ``90m``, ``1h30m`` or ``2 days``. Raises ``ValueError``."""
+    found = re.fullmatch(_DURATION, text.strip())
+    if found is None or found.lastgroup is None:
+        raise ValueError(text)
+    try:
+        return timedelta(**{name: float(number) for name, number in found.groupdict("0").items()})
+    except OverflowError:
+        raise ValueError(text) from None
+
+
+def _seconds(text: str) -> float:
+    return positive(duration(text).total_seconds() if text.rstrip()[-1:].isalpha() else text)
+
+
+seconds = parse_as(_seconds, f"{ValueKind.SECONDS.value}, or a time such as 90m, 2h or 7d")
+whole_number = parse_as(count, ValueKind.COUNT.value)
 SWITCH = {"action": "store_true"}
 
 COMMANDS: dict[str, Command] = {}  # filled by the modules that have commands, in the order of their import

@@ -69,7 +69,9 @@ def _make(
     "token",
     "print a token for the HTTP gateways of this machine",
     Argument("name", "who gets it, for you to tell tokens apart", "NAME", str, {"nargs": "?"}),
-    Argument("--valid", "how long it is good for (default: 30 days)", "SECONDS", seconds, {"default": VALID_S}),
+    Argument(
+        "--valid", "how long it is good for: 600, 2h, 7d (default: 30d)", "SECONDS", seconds, {"default": VALID_S}
+    ),
     Argument(
         "--role", "it may do what the policy allows this role, such as guest; may be repeated", "ROLE", str, REPEATED
     ),

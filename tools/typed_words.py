@@ -13,14 +13,14 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import date, datetime, time
 from typing import Any, Final
 
 import msgspec
 
 from zmesh.config import nearest
 from zmesh.errors import InvalidArguments
-from zmesh.tools.options import check_utf_8
+from zmesh.tools.options import check_utf_8, duration
 
 Schema = Mapping[str, Any]
 
@@ -179,19 +179,15 @@ def _time(members: Sequence[Schema], text: str) -> str:
     with suppress(ValueError, OverflowError):
         if form in _MOMENTS and not word.isdigit():  # digits alone may be seconds since 1970
             return _MOMENTS[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
-        if form == "duration" and (parts := _DURATION.fullmatch(word) or _CLOCK.fullmatch(word)) and word:
-            length = timedelta(**{unit: float(count) for unit, count in parts.groupdict("0").items()})
-            return str(msgspec.to_builtins(length))
+        if form == "duration":
+            clock = _CLOCK.fullmatch(word)
+            return str(msgspec.to_builtins(duration(clock.expand(r"\1h\2m\3s") if clock else word)))
     return text
 
 
 _MOMENTS: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
 _ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
-_CLOCK: Final = re.compile(r"(?P<hours>\d+):(?P<minutes>\d\d):(?P<seconds>\d\d(?:\.\d+)?)")
-_DURATION: Final = re.compile(
-    r"(?:(?P<days>[\d.]+) ?d ?)?(?:(?P<hours>[\d.]+) ?h ?)?(?:(?P<minutes>[\d.]+) ?m(?:in)? ?)?"
-    r"(?:(?P<seconds>[\d.]+) ?s ?)?(?:(?P<milliseconds>[\d.]+) ?ms)?"
-)
+_CLOCK: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
 
 
 def _choices(schema: Schema) -> Sequence[Any]:

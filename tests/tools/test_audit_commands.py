@@ -17,7 +17,7 @@ from zmesh import UsageError
 from zmesh.model import now_ms
 from zmesh.security import AuditEntry, AuditEvent, Keystore
 from zmesh.tools.audit import NOT_NOTED, parse_moment, syslog_line
-from zmesh.tools.options import COMMANDS
+from zmesh.tools.options import COMMANDS, seconds
 
 
 @pytest.fixture
@@ -170,7 +170,9 @@ def _has_line(process: subprocess.Popen[bytes]) -> bool:
     return bool(select.select([process.stdout], [], [], 0.2)[0])
 
 
-@pytest.mark.parametrize("text", ["soon", "3x", "2026-13-01", "0001-01-01", ""])
+@pytest.mark.parametrize(
+    "text", ["soon", "3x", "2026-13-01", "0001-01-01", "", "3 months", "25:00", "ago", f"{10**12}w"]
+)
 def test_a_time_that_is_none_is_explained(text: str) -> None:
     with pytest.raises(UsageError, match="is not a time: write 2h or 3d"):
         parse_moment(text)
@@ -181,3 +183,13 @@ def test_times_as_people_write_them() -> None:
     assert before <= parse_moment("2h") + 7_200_000 <= now_ms()
     assert parse_moment("today") - parse_moment("yesterday") in (82_800_000, 86_400_000, 90_000_000)
     assert parse_moment("2026-05-31T14:30") - parse_moment("2026-05-31") == 52_200_000
+    assert before <= parse_moment("2 days ago") + 172_800_000 <= now_ms()
+    assert parse_moment("0:30") - parse_moment("today") == 1_800_000
+
+
+def test_durations_of_options_may_have_units() -> None:
+    meant = {"90": 90, "1e3": 1000, "2h": 7200, "1h30m": 5400, "7 days": 604_800, "250ms": 0.25}
+    assert {text: seconds(text) for text in meant} == meant
+    for text in ("0h", "-2h", "1.2.3h", "3 months", "inf", "h"):
+        with pytest.raises(UsageError, match="or a time such as 90m"):
+            seconds(text)
