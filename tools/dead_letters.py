@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import zmesh
 from zmesh.errors import UsageError
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from zmesh.security import Keystore
     from zmesh.upkeep.file_service import FileClient
 
+MOST_NAMED: Final = 20  # numbers of letters in the text of an error
+
 
 @network_command(
     "dead-letters",
@@ -53,28 +55,28 @@ async def dead_letters(context: CommandContext) -> Reports:
         yield report
 
 
-def _letter_and_taker(words: str) -> tuple[int, int | Capability | None]:
-    """The number of a letter, and the new receiver if one is given."""
+def _letter_and_taker(words: str) -> tuple[int | None, int | Capability | None]:
+    """The number of a letter or None for all, and the new receiver if one is given."""
     if not 1 <= len(words.split()) <= 2:
         raise UsageError(f"{words!r} is not the number of a dead letter, or a number and the agent that gets it")
     letter, *takers = words.split()
-    return whole_number(letter), parse_destination(takers[0]) if takers else None
+    return None if letter == "all" else whole_number(letter), parse_destination(takers[0]) if takers else None
 
 
 @network_command(
     "replay",
-    "give a dead letter to its handler again, or to another agent: replay 3, replay 3 12",
+    "give a dead letter to its handler again, or to another agent: replay 3, replay 3 12, replay all",
     Argument(
         "which",
         "a number that 'dead-letters' shows, and the id or capability of the agent that gets it",
-        "N [TO]",
+        "N|all [TO]",
         _letter_and_taker,
     ),
     in_shell=False,
 )
-async def replay(context: CommandContext, which: tuple[int, int | Capability | None]) -> Reports:
+async def replay(context: CommandContext, which: tuple[int | None, int | Capability | None]) -> Reports:
     letter, to = which
-    async for report in replay_in_node(context, None, [letter], to):
+    async for report in replay_in_node(context, None, [] if letter is None else [letter], to, letter is None):
         yield report
 
 
@@ -100,10 +102,13 @@ async def list_in_node(context: CommandContext, node: str | None, waiting: bool 
 
 
 async def replay_in_node(
-    context: CommandContext, node: str | None, letters: Sequence[int], to: int | Capability | None = None
+    context: CommandContext,
+    node: str | None,
+    letters: Sequence[int],
+    to: int | Capability | None = None,
+    every: bool = False,
 ) -> Reports:
-    wanted = list(dict.fromkeys(letters))
-    _check_there(wanted, await context.network.dead_letters())
+    wanted = _found(_chosen("replay", letters, every), await context.network.dead_letters())
     replayed = await context.network.replay_dead_letters(wanted, to=to)
     for report in _replay_reports(wanted, to, replayed, not isinstance(to, int) or context.is_there(to)):
         yield report
@@ -113,6 +118,9 @@ def _replay_reports(wanted: list[int], to: int | Capability | None, replayed: in
     if not is_there:
         waiting = f"no agent has the id {to} now: messages to it wait on this node's disk until one has"
         yield Report("", [waiting], beside_output=True, is_for_logs=True)
+    if to is None and replayed < len(wanted):
+        kept = f"{len(wanted) - replayed} stay: the policy still forbids their receivers to hear the group"
+        yield Report("", [kept], beside_output=True, is_for_logs=True)
     line = f"{replayed} handed out again" if to is None else f"{replayed} sent to {_taker(to)}"
     yield Report("replayed", [line], {"letters": wanted, "replayed": replayed})
 
@@ -129,15 +137,15 @@ async def purge_in_node(
     waiting: bool = False,
     to: int | None = None,
 ) -> Reports:
-    wanted = _chosen(letters, every)
+    wanted = _chosen("purge", letters, every)
     _check_there(wanted or [], await context.network.dead_letters())
     yield _purge_report(wanted, await context.network.purge_dead_letters(wanted))
 
 
-def _chosen(letters: Sequence[int], every: bool) -> list[int] | None:
-    """The letters to purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
+def _chosen(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
+    """The letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
     if bool(letters) is every:
-        raise UsageError("say which to purge: their numbers, which 'zmesh dead-letters list' shows, or --all")
+        raise UsageError(f"say which to {verb}: their numbers, which 'zmesh dead-letters list' shows, or --all")
     return None if every else list(dict.fromkeys(letters))
 
 
@@ -166,17 +174,18 @@ def list_on_disk(choice: ClientChoice, node: str | None, waiting: bool = False) 
     "dead-letters replay",
     "give messages to their handlers again, at once or when the node starts, or to another agent",
     KEPT_BY,
-    Argument("letters", "a number that 'list' shows", "LETTER", whole_number, {"nargs": "+"}),
+    Argument("letters", "a number that 'list' shows", "LETTER", whole_number, {"nargs": "*"}),
+    Argument("--all", "all of them, oldest first", options=SWITCH | {"dest": "every"}),
     Argument("--to", "the id or capability of another agent that gets them", "TO", parse_destination),
     in_node=replay_in_node,
 )
 def replay_on_disk(
-    choice: ClientChoice, node: str | None, letters: Sequence[int], to: int | Capability | None
+    choice: ClientChoice, node: str | None, letters: Sequence[int], to: int | Capability | None, every: bool = False
 ) -> list[Report]:
-    wanted = list(dict.fromkeys(letters))
+    chosen = _chosen("replay", letters, every)
 
     def replay(stored: StoredDeadLetters | None) -> list[Report]:
-        _check_there(wanted, stored.all() if stored else [])
+        wanted = _found(chosen, stored.all() if stored else [])
         if isinstance(to, Capability):
             raise UsageError(
                 f"the node is stopped, and cannot choose an agent that can {to.name}: start it first, or name an agent "
@@ -189,7 +198,7 @@ def replay_on_disk(
         return [Report("replayed", [line], {"letters": wanted, "replayed": replayed})]
 
     def replay_running(running: FileClient) -> list[Report]:
-        _check_there(wanted, running.dead_letters())
+        wanted = _found(chosen, running.dead_letters())
         return list(_replay_reports(wanted, to, *running.replay(wanted, to)))
 
     return _with_letters(choice, node, replay, replay_running)
@@ -221,7 +230,7 @@ def purge_on_disk(
         return _with_stopped(choice, node, lambda stored: _purge_waiting(stored, to))
     if to is not None:
         raise UsageError("--to chooses among the messages that wait to be delivered: add --waiting")
-    wanted = _chosen(letters, every)
+    wanted = _chosen("purge", letters, every)
 
     def purge(stored: StoredDeadLetters | None) -> list[Report]:
         _check_there(wanted or [], stored.all() if stored else [])
@@ -349,11 +358,19 @@ def _letter_fields(letter: DeadLetter) -> dict[str, object]:
     }
 
 
+def _found(chosen: list[int] | None, letters: Sequence[DeadLetter]) -> list[int]:
+    """The numbers of the chosen letters, or of all. Raises ``UsageError`` if one is not there."""
+    _check_there(chosen or [], letters)
+    return sorted(letter.letter for letter in letters) if chosen is None else chosen
+
+
 def _check_there(wanted: Sequence[int], letters: Sequence[DeadLetter]) -> None:
-    there = [letter.letter for letter in letters]
+    there = dict.fromkeys(letter.letter for letter in letters)
     missing = [number for number in wanted if number not in there]
     if missing:
-        raise UsageError(
-            f"no dead letter {', '.join(map(str, missing))} here "
-            + (f"(there are {', '.join(map(str, there))})" if there else "(there are none)")
-        )
+        raise UsageError(f"no dead letter {_some(missing)} here (there are {_some(list(there)) or 'none'})")
+
+
+def _some(numbers: list[int]) -> str:
+    more = f" and {len(numbers) - MOST_NAMED:,} more" if len(numbers) > MOST_NAMED else ""
+    return ", ".join(map(str, numbers[:MOST_NAMED])) + more

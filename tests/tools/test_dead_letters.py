@@ -76,6 +76,12 @@ def refusal(home: Path, *arguments: str) -> str:
     return ended.stderr.decode()
 
 
+def test_all_letters_are_replayed_by_one_command(filled: Path) -> None:
+    there = [letter["letter"] for letter in letters(filled, "list")]
+    assert letters(filled, "replay", "--all")[0].items() >= {"letters": there, "replayed": len(there)}.items()
+    assert letters(filled, "replay", "--all")[0]["replayed"] == 0
+
+
 def test_the_letters_of_a_stopped_node_are_listed_replayed_and_purged(tmp_path: Path) -> None:
     fill(tmp_path, "one", "two", "three")
     listed = letters(tmp_path, "list")
@@ -287,7 +293,8 @@ def test_a_node_that_kept_nothing_has_none(tmp_path: Path) -> None:
         ("purge --all --waiting --to 7", "give only that"),
         ("purge --all --to 7", "add --waiting"),
         ("replay 0", "'0' is not a whole number above 0"),
-        ("replay", "the following arguments are required: LETTER"),
+        ("replay", "say which to replay"),
+        ("replay 1 --all", "say which to replay"),
         ("lst", "invalid choice: 'lst'"),
     ],
 )
