@@ -73,6 +73,7 @@ class IncidentKind(enum.StrEnum):
     INVENTORY_NOT_STORED = "inventory_not_stored"  # contacts with other machines could not be written to the disk
     RULINGS_NOT_STORED = "rulings_not_stored"  # revocations could not be written to the disk
     POLICY_NOT_UNDERSTOOD = "policy_not_understood"  # the mesh's policy needs a newer zmesh; the previous one stays
+    PAUSED_BY_POLICY = "paused_by_policy"  # an open watch or a joined group gets nothing, since the policy forbids it
 
     # The audit log
     AUDIT_FAILED = "audit_failed"  # the audit log cannot be written

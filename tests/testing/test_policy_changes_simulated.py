@@ -1,12 +1,13 @@
 """Policies that change: one is observed beside another, one is undone, and what was refused meanwhile is replayed."""
 
 import asyncio
+from collections.abc import AsyncIterator
 
 import pytest
 
 from tests.integration.meshes import node_of
 from tests.testing.meshes import simulated
-from zmesh import Capability, MessageRefused, NodeStatus, Refused
+from zmesh import Capability, ConsistencyLevel, MessageRefused, NodeStatus, Refused
 from zmesh.security import Refusal
 
 HUB = b'[hubs]\nnodes = ["hub"]\nmay.do = "everything"\n'
@@ -209,6 +210,63 @@ async def test_undoing_a_policy_also_reaches_what_began_while_it_was_in_force(me
     await soon(lambda: runs and {b"news", b"weather"} <= set(heard), 10.0)
     assert b"retained" in heard
     assert (await echoes.request("a", b"")).payload == b"here"
+
+
+@simulated
+async def test_what_a_policy_pauses_is_a_problem_until_it_continues_or_ends_and_is_not_refused_again_and_again(mesh):
+    hub, phone = await pair(mesh)
+    agent, seen = await phone.register_agent(7, handler=lambda message: None), []
+    await agent.join_group("news")
+    await agent.join_group("jobs", queue="crew")
+    await hub.state.strong("key").put(b"")
+    watches = [phone.state.watch("rooms/"), phone.state.strong("key").watch()]
+    watches += [phone.state.register("mood").watch() for _ in range(2)]
+    waiting = [asyncio.create_task(collect(watch, seen)) for watch in watches]
+    await soon(lambda: len(seen) == 3)
+
+    def paused():
+        return {each.source.split()[-1] for each in phone.problems() if each.kind == "paused_by_policy"}
+
+    for policy, wanted in ((HUB, {"news", "jobs", "rooms/...", "key", "mood"}), (OPEN, set())):
+        await hub.apply_policy(policy)
+        await soon(lambda wanted=wanted: paused() == wanted)
+    await hub.apply_policy(HUB)
+    await asyncio.sleep(1.0)
+    refusals = (await hub.policy_status()).refusals
+    await asyncio.sleep(4.0)
+    assert (await hub.policy_status()).refusals == refusals
+    await agent.leave_group("news")
+    assert all(task.cancel() for task in waiting[:3])
+    await soon(lambda: paused() == {"jobs", "mood"})
+    await agent.close()
+    assert waiting[3].cancel()
+    await soon(lambda: not paused())
+
+
+@simulated
+async def test_a_function_that_is_forbidden_later_leaves_the_list_and_its_stream_names_the_line(mesh):
+    async def count() -> AsyncIterator[int]:
+        yield 1
+        await asyncio.Event().wait()
+
+    hub, phone = await pair(mesh)
+    await hub.serve(count)
+    await phone.registry.wait_for_capability("count")
+    assert await phone.functions()
+    stream = aiter(phone.remote(count)())
+    await anext(stream)
+    await hub.apply_policy(HUB)
+    with pytest.raises(Refused, match=r'may.ask = \["count"\]'):
+        await anext(stream)
+    assert await phone.functions() == []
+
+
+@simulated
+async def test_shards_leave_a_forbidden_holder_without_the_wait_for_one_that_restarts(mesh):
+    hub, _ = await pair(mesh)
+    await hub.state.put("a", b"kept", consistency=ConsistencyLevel.QUORUM)
+    await hub.apply_policy(HUB)
+    assert (await hub.state.get("a", consistency=ConsistencyLevel.QUORUM)).data == b"kept"
 
 
 @simulated

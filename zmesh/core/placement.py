@@ -73,17 +73,19 @@ class EpochPlanner:
         there: Iterable[NodePlace],
         ready: Mapping[str, int],
         leaving: Container[str] = (),
+        barred: Container[str] = (),
     ) -> Epoch | None:
         """The next epoch if one is due, else None.
 
         ``there`` are the nodes that are up, ``leaving`` those that are about to stop. ``ready`` has for each node the
-        last epoch in which it had all its shards.
+        last epoch in which it had all its shards. Nodes in ``barred`` may no longer hold shards: they are replaced at
+        once, since waiting does not bring them back.
         """
         places = {place.node: place for place in there}
         self._there_since = {node: self._there_since.get(node, now) for node in places}
         if epoch is None:
             return Epoch(1, tuple(sorted(places.values()))) if places else None
-        nodes = self._next_nodes(now, epoch, places, leaving)
+        nodes = self._next_nodes(now, epoch, places, leaving, barred)
         if nodes and nodes != epoch.nodes:
             # Shards that are still moving come from their previous holders.
             return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
@@ -92,7 +94,7 @@ class EpochPlanner:
         return None
 
     def _next_nodes(
-        self, now: float, epoch: Epoch, places: Mapping[str, NodePlace], leaving: Container[str]
+        self, now: float, epoch: Epoch, places: Mapping[str, NodePlace], leaving: Container[str], barred: Container[str]
     ) -> tuple[NodePlace, ...]:
         named = {place.node: place for place in epoch.nodes}
         self._gone_since = {node: self._gone_since.get(node, now) for node in named if node not in places}
@@ -109,7 +111,7 @@ class EpochPlanner:
         kept = [
             places.get(node, place)
             for node, place in named.items()
-            if now - self._gone_since.get(node, now) < self._settings.gone_s
+            if node not in barred and now - self._gone_since.get(node, now) < self._settings.gone_s
         ]
         settled = [
             place

@@ -129,9 +129,16 @@ class Catalog:
             for task, until in fetches:
                 await asyncio.wait([task], timeout=max(0.0, (deadline or until) - self._runtime.clock()))
         by_name: dict[str, list[Worker]] = {}
-        for worker in self.workers(name):
+        for worker in filter(self._may_ask, self.workers(name)):
             by_name.setdefault(worker.version[0], []).append(worker)
         return [info for each in sorted(by_name) if (info := self._described(by_name[each])) is not None]
+
+    def _may_ask(self, worker: Worker) -> bool:
+        """Nothing is counted: a list must not fill the audit log with refusals."""
+        own, access = self._runtime.node_id, self._runtime.access
+        if worker.node_id == own or access.enforced is None:
+            return True
+        return access.would_admit(own, self._caller().agent_id, worker.node_id, worker.agent_id, "")
 
     def _described(self, workers: list[Worker]) -> FunctionInfo | None:
         versions = [worker.version for worker in workers if worker.version in self._known]
@@ -168,12 +175,9 @@ class Catalog:
     async def _ask(self, worker: Worker) -> None:
         name, announced = worker.version
         try:
-            caller, own, access = self._caller(), self._runtime.node_id, self._runtime.access
-            if worker.node_id != own and not access.would_admit(
-                own, caller.agent_id, worker.node_id, worker.agent_id, ""
-            ):
-                return  # a list must not fill the audit log with refusals
-            answer = await caller.request(worker.agent_id, DESCRIBE, timeout_s=self._runtime.patient(FETCH_S))
+            if not self._may_ask(worker):
+                return
+            answer = await self._caller().request(worker.agent_id, DESCRIBE, timeout_s=self._runtime.patient(FETCH_S))
             if len(answer.payload) > MAX_DESCRIPTION_BYTES or hash_of(answer.payload) != announced:
                 raise ValueError("its answer is too large, or is not the one that it has announced")
             info = msgspec.json.decode(answer.payload, type=FunctionInfo)

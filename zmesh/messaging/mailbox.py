@@ -1102,14 +1102,14 @@ class RunningHandlers:
         for mailbox in self._mailboxes.values():
             mailbox.abandon(outbox, told)
 
-    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
+    def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
         """End the streams of requesters that the policy no longer allows. Other handlers may finish."""
         for work in list(self._works.values()):
             message = work.message
             if work.answers_to is None or message._response_options is None or is_allowed(message):
                 continue
             work.is_refused = True
-            self._give_up(work, explain_refused_message(message.sender_node or "", message.to_agent or 0))
+            self._give_up(work, explain(message.sender_node or "", message.to_agent or 0))
 
     def stop(self, origin: Origin | None, number: int, told: str) -> None:
         """Cancel the handler of a message, if it waits. ``told`` is the reason."""
@@ -1278,6 +1278,6 @@ class Mailboxes(dict[int, Mailbox]):
                 self._judge_at = now + JUDGE_AGAIN_S
             return if_unknown if verdict is None else verdict
 
-        self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended))
+        self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
         for mailbox in self.values():
             mailbox.refuse(is_allowed)

@@ -406,6 +406,13 @@ class AccessControl:
             return explain_unsealed_message(group)
         return explain_refused_message(node_id, to_agent)
 
+    def explain_ended(self, node_id: str, to_agent: int) -> str:
+        """Why a stream of an agent of this node has ended. Its requester knows the agent, so the line is named."""
+        act, target = self._what_is(to_agent)
+        if act is Act.ASK and not self.allows(Act.OFFER, target):
+            return self.explain(self._own, Act.OFFER, target)
+        return self.explain(node_id, act, target)
+
     def _may_reach(self, policy: Policy, sender: Actor, agent_id: int) -> bool:
         node_id = self._directory.home_of(agent_id)
         return node_id is not None and bool(policy.find_for_message(sender, self._actor(policy, node_id, agent_id)))

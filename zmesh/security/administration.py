@@ -345,8 +345,8 @@ class Administration:
         problems = [
             PolicyProblem(
                 party.line,
-                f"[{party.name}] names the machine {node!r}, which never joined{nearest(node, known)}. Let it join "
-                "first: until then, any machine that joins could take that name",
+                f"[{party.name}] names the machine {node!r}, which never joined{nearest(node, known)} (let it join "
+                "first: until then, any machine that joins could take that name)",
             )
             for party, node in unknown[:MAX_PROBLEMS]
         ]

@@ -59,6 +59,9 @@ class Copies(Protocol):
     def places(self) -> Sequence[NodePlace]:
         """The nodes that are up and may hold shards."""
 
+    def barred(self) -> Container[str]:
+        """The nodes that are up, and may not hold shards."""
+
     def check_serial(self, witnessed: int) -> None:
         """Take the serial that the strong store has of this node's disk. It comes once, before the first epoch."""
 
@@ -251,8 +254,8 @@ class EpochFollower:
 
     async def _begin_next(self, planner: EpochPlanner) -> None:
         ready, noted = await self._numbers(READY_PREFIX), await self._numbers(LEAVING_PREFIX)
-        epoch = self._epoch
-        following = planner.next_epoch(self._strong.clock(), epoch, self._places(), ready, self._leaving(noted))
+        now, epoch = self._strong.clock(), self._epoch
+        following = planner.next_epoch(now, epoch, self._places(), ready, self._leaving(noted), self._copies.barred())
         if following is None and epoch is not None:
             await self._forget_others(epoch, ready, noted)
         elif following is not None and epoch is not None and await self.write(epoch, following, ANSWER_S):

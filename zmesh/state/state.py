@@ -373,8 +373,7 @@ class State:
                 changed.clear()
                 if rights != store.rights_changes:
                     rights, keys, hidden = store.rights_changes, hidden | keys, {}
-                    with suppress(Refused):
-                        guard.check_prefix(prefix)  # so that it is counted
+                    store.review_watch(event, prefix)
                 for key in keys:
                     if guard.shows(key):
                         yield key
@@ -386,6 +385,7 @@ class State:
             for use in self._store.uses:
                 use.watchers -= 1
             self._store.watchers.remove("", event)
+            self._store.pauses.end(event)
 
     async def flushed(self) -> None:
         """Wait until all writes of this node are on its disk. Only then are they sent to other nodes.

@@ -11,7 +11,6 @@ made meanwhile, and only then sent to other nodes.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, zip_longest
@@ -44,7 +43,7 @@ from zmesh.core.placement import (
     NodePlace,
     Placement,
 )
-from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, UsageError
+from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, Refused, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import NodeStatus
 from zmesh.process.loop import LoopThread, outcome
@@ -52,6 +51,7 @@ from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
 from zmesh.security.access import AccessControl, machine_of
+from zmesh.security.pauses import Pauses
 from zmesh.security.policy.rules import Act, Actor
 from zmesh.state.channel import Channel, Service
 from zmesh.state.epochs import EpochFollower
@@ -71,8 +71,6 @@ from zmesh.wire.anti_entropy import (
     encode_context,
     encode_items,
 )
-
-logger = logging.getLogger("zmesh.state")
 
 QuorumAnswer = Acked | QuorumRefused | ReadAnswered
 Holders = Sequence[tuple[str, ...]]  # by shard number: the nodes that hold it
@@ -143,7 +141,7 @@ class WeakStore:
         self.guard = WeakGuard(access, clock, self._dots_of)
         self.epochs = EpochFollower(strong, own, is_client, self, registry.incarnation_of, self.guard, incidents)
         self._strong = strong
-        self.watchers = KeyWatchers()
+        self.watchers, self.pauses = KeyWatchers(), Pauses(incidents)
         self.tasks = Tasks(incidents)  # each is ended by the one who has started it
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.wall_ms = wall_ms
@@ -376,14 +374,23 @@ class WeakStore:
 
     async def changed_and_readable(self, event: asyncio.Event, key: str) -> bool:
         """Like ``changed``, for one key. While the policy does not let this node read it, the watch pauses."""
-        is_paused = False
-        while await self.changed(event):
-            if self.guard.may_read(key):
-                return True
-            if not is_paused:
-                is_paused = True
-                logger.warning("a watch pauses: %s", self._access.explain(self._own, Act.READ, key))
+        try:
+            while await self.changed(event):
+                if self.guard.may_read(key):
+                    return True
+                self.pauses.begin(event, f"watch of the key {key}", self._access.explain(self._own, Act.READ, key))
+        finally:
+            self.pauses.end(event)
         return False
+
+    def review_watch(self, event: asyncio.Event, prefix: str) -> None:
+        """Note whether a watch of a prefix pauses: it does while this node may read no key with the prefix."""
+        try:
+            self.guard.check_prefix(prefix)
+        except Refused as error:
+            self.pauses.begin(event, f"watch of the keys {prefix}...", str(error))
+        else:
+            self.pauses.end(event)
 
     async def flushed(self) -> None:
         """Wait until all writes of this node outlive its process. Raises ``JournalError``, ``MinorityPartition``."""
@@ -410,6 +417,10 @@ class WeakStore:
         records = sorted(self._registry.records_up(), key=lambda record: record.node_id)
         keepers = [record for record in records if not record.client and self.guard.may_keep(record.node_id)]
         return [NodePlace(record.node_id, record.zone) for record in keepers]
+
+    def barred(self) -> list[str]:
+        """The nodes that are up, and that the policy does not let hold shards."""
+        return [record.node_id for record in self._registry.records_up() if not self.guard.may_keep(record.node_id)]
 
     def _policy_changed(self) -> None:
         for use in self.uses:

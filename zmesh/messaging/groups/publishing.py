@@ -79,6 +79,7 @@ from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.registry.registry import StartupPeers
+from zmesh.security.pauses import Pauses
 from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.security.sealing import purpose_of_publication
 from zmesh.wire.data import (
@@ -186,6 +187,8 @@ class Groups:
         self._peers: dict[
             str, tuple[NodeRecord, PeerAddress | None]
         ] = {}  # by name, with the address of the publish socket
+        self._pauses = Pauses(runtime.incidents)
+        self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
         self._is_wide = False
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
@@ -289,6 +292,24 @@ class Groups:
         """End the subscriptions that the new policy forbids, and renew those that it allows again."""
         self.publisher.policy_changed()
         self.subscriptions.policy_changed()
+        self._review_pauses()
+
+    def _review_pauses(self) -> None:
+        """Report the groups that agents here have joined, and that the policy does not let this node hear."""
+        access, own = self._runtime.access, self._runtime.node_id
+        joined = [group for group, _ in self.memberships()]
+        joined += [group for queues in self._in_queues.values() for group in queues]
+        forbidden = dict.fromkeys(group for group in joined if not access.allows(Act.SUBSCRIBE, group))
+        self._pauses.end_all_but(forbidden)
+        for group in forbidden:
+            self._pauses.begin(group, f"membership in the group {group}", access.explain(own, Act.SUBSCRIBE, group))
+
+    def _note_queues(self, agent_id: int, queues: dict[str, str]) -> None:
+        self._in_queues[agent_id] = queues
+        if not queues:
+            del self._in_queues[agent_id]
+        if self._pauses:
+            self._review_pauses()
 
     async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
         """Broadcast a message that the caller has made, with its own id, timestamp and type. Raises ``UsageError``."""
@@ -425,6 +446,7 @@ class Groups:
     def _set_queues(self, agent: GroupMember, queues: dict[str, str]) -> None:
         if agent.queues != queues:
             agent.queues = queues
+            self._note_queues(agent.agent_id, queues)
             self._announce_agent(agent.agent_id)
 
     async def leave(self, agent: GroupMember, group: str) -> None:
@@ -445,6 +467,8 @@ class Groups:
     def _remove_member(self, agent_id: int, topic: bytes) -> list[str]:
         if not self._members.leave(agent_id, topic):
             return []
+        if self._pauses:
+            self._review_pauses()
         told = self.subscriptions.unsubscribe_unused(topic)
         if not self._members.is_in_groups and self._is_wide:
             self._connect_all(is_in_groups=False)
@@ -454,6 +478,7 @@ class Groups:
         """Remove a closed agent from all groups."""
         for topic in self._members.topics_of(agent_id):
             self._remove_member(agent_id, topic)
+        self._note_queues(agent_id, {})
         recalls = self.subscriptions.recalls
         recalls.drop(recalls.of(agent_id), is_closed=True)
         self._members.on_missed(agent_id, None)

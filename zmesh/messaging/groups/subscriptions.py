@@ -385,12 +385,12 @@ class Subscriptions:
                 prefix, node_id = feed.origin.id_prefix, feed.node_id
                 self._runtime.losses.note(LossCause.TOPIC_GAP, prefix, expected, effect.count, from_node=node_id)
                 self._members.report_missed(feed.topic, feed.origin, expected, effect.count)
+                where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
+                why = "the policy forbade this node to hear them" if feed.was_forbidden else "this node lagged behind"
+                logger.warning("lost %d messages of node %s in %s: %s", effect.count, node_id, where, why)
                 if feed.was_forbidden:
                     self._recall_missed(feed, range(expected, expected + effect.count))
                 expected += effect.count
-                logger.warning(
-                    "lost %d messages of node %s on %r: this node lagged behind", effect.count, feed.node_id, feed.topic
-                )
             else:
                 self._tell(feed, TopicNoteKind.REPAIR if effect.repair else TopicNoteKind.POSITION, effect.position)
 
@@ -555,10 +555,15 @@ class PeerSubscription:
             return
         self._ask_for_broadcasts()
         for topic, unanswered in self._unanswered.items():
-            if now >= unanswered.again_at:
+            if now >= unanswered.again_at and not self._is_forbidden(topic):
                 self._subscription.subscribe(topic)
                 unanswered.wait_s = ASK_AGAIN.longer(unanswered.wait_s)
                 unanswered.again_at = now + unanswered.wait_s
+
+    def _is_forbidden(self, topic: bytes) -> bool:
+        """Whether the peer would refuse the subscription, and write each attempt into its audit log."""
+        group = group_of(topic)
+        return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
 
     def ask_again(self) -> None:
         """Repeat all subscriptions from the next tick on, until the peer confirms them. That also shows every gap."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from itertools import count
 from typing import Final
@@ -33,6 +32,7 @@ from zmesh.core.strong import (
 from zmesh.errors import MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.incidents import IncidentLog
 from zmesh.process.loop import LoopThread
+from zmesh.security.pauses import Pauses
 from zmesh.state.strong.absence import Attendance, explain_missing
 from zmesh.state.strong.store import (
     ChangesGone,
@@ -63,8 +63,6 @@ from zmesh.wire.strong import (
     decode_result,
     encode_command,
 )
-
-logger = logging.getLogger("zmesh.strong")
 
 SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it
 SESSION_RETRY_S: Final = 0.01
@@ -894,8 +892,10 @@ class WatchClient:
         send: Callable[[str, WatchKeys | CancelWatch], None],
         members: Callable[[], Sequence[str]],
         check: Check = nothing_refused,
+        pauses: Pauses | None = None,
     ) -> None:
-        """``check`` raises ``Refused``, as for ``StrongClient``."""
+        """``check`` raises ``Refused``, as for ``StrongClient``. Watches that it pauses are reported to ``pauses``."""
+        self._pauses = pauses
         self._loop, self._send, self._members, self._check = loop, send, members, check
         self._rights_news = asyncio.Event()
         self._thread = LoopThread(loop)
@@ -924,6 +924,7 @@ class WatchClient:
                 await self._until_allowed(watch)
                 yield changes
         finally:
+            self._unpause(watch)
             if self._watches.pop(number, None) is not None and watch.node_id:
                 self._send(watch.node_id, CancelWatch(number))
 
@@ -950,11 +951,10 @@ class WatchClient:
             watch.node_id = ""
             if not watch.may_pause:
                 self._fail(number, error)
-            elif not watch.is_paused:
-                watch.is_paused = True
-                logger.warning("a watch pauses: %s", error)
+            else:
+                self._pause(watch, error)
             return
-        watch.is_paused = False
+        self._unpause(watch)
         members = [name for name in self._members() if name != lost]
         if not members:
             watch.node_id = ""
@@ -966,6 +966,17 @@ class WatchClient:
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
         watch.confirm_by = self._loop.time() + watch.patience_s
         self._send(watch.node_id, WatchKeys(number, key, is_prefix, watch.since))
+
+    def _pause(self, watch: _Watch, refusal: Refused) -> None:
+        watch.is_paused, watched = True, watch.watched
+        what = f"keys {watched.prefix}..." if isinstance(watched, Range) else f"key {watched.key}"
+        if self._pauses is not None:
+            self._pauses.begin(watch, f"watch of the strong {what}", str(refusal))
+
+    def _unpause(self, watch: _Watch) -> None:
+        watch.is_paused = False
+        if self._pauses is not None:
+            self._pauses.end(watch)
 
     def receive(self, node_id: str, message: StrongMessage) -> None:
         """Handle changes, or the end of a watch, from a member."""

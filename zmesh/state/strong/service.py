@@ -22,6 +22,7 @@ from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security.access import AccessControl
+from zmesh.security.pauses import Pauses
 from zmesh.state.channel import Channel, Service
 from zmesh.state.strong.absence import MEETING_S, Attendance
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
@@ -154,7 +155,7 @@ class StrongService:
         self._requests: GroupRequests = GroupRequests(
             self._loop, clock, self._send, self.members, attendance.missing, lambda: attendance.absence
         )
-        self._watches = WatchClient(self._loop, self._send, self.members, self._check)
+        self._watches = WatchClient(self._loop, self._send, self.members, self._check, Pauses(incidents))
         self.client = StrongClient(
             lease_clock,
             self._requests,
