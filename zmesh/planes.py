@@ -131,7 +131,7 @@ class NodeCredentials(Protocol):
         """Whether the mesh was founded on this machine, and no other machine has joined it. Blocks."""
 
     def neighbours(self) -> Sequence[RunningNode]:
-        """The nodes that are running on this machine, including this one."""
+        """The nodes that are running on this machine, including this one; at times also one that has crashed."""
 
     def remembered(self) -> tuple[str, ...]:
         """The addresses of members from the last run, as "tcp://HOST:PORT". Raises ``KeystoreError``."""

@@ -20,6 +20,8 @@ from zmesh.control.planes import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRen
 from zmesh.incidents import Incident, IncidentLog
 from zmesh.model import now_ms
 from zmesh.security import IdentityLock, Keystore
+from zmesh.security.keys import FileLock
+from zmesh.security.keystore import GUARD
 
 
 @pytest.fixture
@@ -334,3 +336,16 @@ def test_a_renewal_that_fails_is_told_once_and_tried_again(
     key.chmod(0o600)
     node.review(341 * DAY_MS)
     assert node.good_until == 341 * DAY_MS + YEAR_MS
+
+
+def test_a_node_lists_its_neighbours_without_waiting_for_another_process(keystore: Keystore, tmp_path: Path) -> None:
+    home = next(path for path in tmp_path.rglob("mesh.msgpack")).parents[1]
+    credentials = take_identity(NetworkConfig(home=home, node_id="first"))
+    guard = FileLock(credentials.directory.parent / GUARD)
+    try:
+        credentials.announce(["tcp://127.0.0.1:7650"])
+        assert guard.try_acquire()
+        assert [node.node_id for node in credentials.neighbours()] == ["first"]
+    finally:
+        guard.release()
+        credentials.release()

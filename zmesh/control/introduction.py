@@ -651,6 +651,8 @@ class Introductions:
             self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
         elif refused == "self":
             self._do(self._dialler.rejected(self._clock(), dial, "self", ""))
+        elif refused and self._members.ended_in(contact) == contact.incarnation:  # its goodbye overtook its welcome
+            self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
         elif refused:
             self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
         elif self._admission_delay.must_wait(self._clock(), contact.node_id):

@@ -516,7 +516,7 @@ class KeystoreCredentials(Struct, frozen=True):
         return self.keystore.authority()
 
     def neighbours(self) -> Sequence[RunningNode]:
-        return self.keystore.running()
+        return self.keystore._running_at_once()
 
     def remembered(self) -> tuple[str, ...]:
         return self.claim.remembered() or self.keystore.remembered()

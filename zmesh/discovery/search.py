@@ -21,6 +21,7 @@ from zmesh.discovery.addresses import (
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.lazy import load
 from zmesh.process.tasks import Tasks
+from zmesh.process.threads import in_thread
 
 if TYPE_CHECKING:
     from zmesh.discovery.mdns import MdnsDiscovery
@@ -233,6 +234,7 @@ class Discovery:
 
     async def _start_mdns_later(self) -> None:
         await asyncio.sleep(MDNS_DELAY_S)
+        await in_thread(load, "zmesh.discovery.mdns")  # on a busy machine it would block the loop for seconds
         self._mdns = self._make_mdns()
         if self._own.door:
             await self._mdns.update_pairing_port(self._own.door)

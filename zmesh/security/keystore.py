@@ -111,6 +111,7 @@ logger = logging.getLogger("zmesh")
 RENEW_AHEAD_MS = 30 * DAY_MS
 CLIENT_LIFE_MS = 2 * DAY_MS  # commands run for seconds; the rest allows for clocks that are wrong
 SERIAL_BYTES = 7  # of certificates that a machine signs; random, and long enough to be unique
+GUARD = ".lock"
 GUARD_TIMEOUT_S = 10.0  # the guard is held for milliseconds, and only for longer by a process that was suspended
 # session numbers start at the incarnation, and no start of a node opens more sessions than this
 CLOCK_SET_BACK_MS = 1_000_000
@@ -409,6 +410,11 @@ class Keystore:
         """The running nodes of this home directory, sorted by name."""
         self._mesh()
         return self._nodes.running()
+
+    def _running_at_once(self) -> list[RunningNode]:
+        """``running`` for an event loop: it never waits for another process, and so may list a crashed node too."""
+        self._mesh()
+        return self._nodes.running_at_once()
 
     def names(self) -> list[str]:
         """All nodes of this home directory, running or not, sorted by name."""
@@ -742,7 +748,7 @@ class NodeStore:
     def guard(self) -> Iterator[None]:
         """Exclude other processes: claiming a node and listing the running ones both try locks, one at a time."""
         make_directory(self._directory)
-        lock = FileLock(self._directory / ".lock")
+        lock = FileLock(self._directory / GUARD)
         lock.acquire(GUARD_TIMEOUT_S)
         try:
             yield
@@ -811,8 +817,18 @@ class NodeStore:
     def running(self) -> list[RunningNode]:
         """The running nodes that were announced. The lock of a node that has crashed is free."""
         with self.guard():
-            locked = [name for name in self.names() if self._is_locked(name)]
-            return [node for node in map(self.announcement, locked) if node is not None]
+            return self._announced(filter(self._is_locked, self.names()))
+
+    def running_at_once(self) -> list[RunningNode]:
+        """As ``running``. While another process has the guard, no lock can be tried, and all announced nodes count."""
+        names, guard = self.names(), FileLock(self._directory / GUARD)
+        try:
+            return self._announced(filter(self._is_locked, names) if guard.try_acquire() else names)
+        finally:
+            guard.release()
+
+    def _announced(self, names: Iterable[str]) -> list[RunningNode]:
+        return [node for node in map(self.announcement, names) if node is not None]
 
     def _is_locked(self, name: str) -> bool:
         lock = FileLock(self.path(name) / "lock")

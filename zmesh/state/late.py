@@ -6,12 +6,20 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from zmesh.lazy import load
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox
+from zmesh.process.threads import in_thread
 from zmesh.state.channel import Channel
 from zmesh.wire.data import Kind, Run
 
 DELAY_S: Final = 1.0  # a node that stays longer must follow the voters, to tell later whether it is in a minority
+
+
+def load_state() -> None:
+    """Import the modules of shared state and coordination."""
+    load("zmesh.state.state")
+    load("zmesh.coordinator.coordination")
 
 
 class LateStart:
@@ -26,6 +34,7 @@ class LateStart:
 
     async def _wait(self) -> None:
         await asyncio.sleep(DELAY_S)
+        await in_thread(load_state)  # on a busy machine it would block the loop for seconds
         self._begin()
 
     def _receive(self, outbox: Outbox, run: Run, share: int, creditor: object) -> int:
