@@ -120,12 +120,6 @@ class CommandContext:
         if there is not None:
             self.network.registry.check_alive(there.node_id)
 
-    def unreachable(self) -> list[str]:
-        """The nodes that are missing now, so that they were neither asked nor told anything."""
-        up = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
-        nodes = [node for node in self.network.registry.nodes() if not (node.is_client or node.has_left)]
-        return [node.node_id for node in nodes if node.status not in up]
-
     def is_there(self, to: int | Capability) -> bool:
         registry = self.network.registry
         return bool(registry.agents(capability=to.name) if isinstance(to, Capability) else registry.agent(to))

@@ -157,13 +157,13 @@ async def losses(context: CommandContext, every: bool = False, count: int | None
     if not every:
         _check_running(context)
     await context.until_settled()
-    found = await context.network.all_losses() if every else context.network.losses()
+    away: list[zmesh.security.Unreached] = []
+    found = await context.network.all_losses(on_unreached=away.append) if every else context.network.losses()
     found = found[-(count or 50) :]
     if not found:
-        yield Report("", ["no message was lost"])
+        yield Report("", ["the nodes that have answered have lost no message" if away else "no message was lost"])
     for line, loss in zip(table([_loss_row(loss) for loss in found]), found, strict=True):
         yield Report("loss", [line], msgspec.to_builtins(loss))
-    away = [zmesh.security.Unreached(name, "off", "cannot be reached now") for name in context.unreachable() if every]
     for report in gathered(zmesh.security.Reach((), tuple(away))):
         yield report
 

@@ -66,7 +66,7 @@ from zmesh.security.administration import Outcome
 from zmesh.security.audit import AuditEvent, AuditFindings, AuditQuery
 from zmesh.security.audit_check import AuditVerdict
 from zmesh.security.inventory import InventoryListing
-from zmesh.security.reach import Reach
+from zmesh.security.reach import Reach, Unreached
 from zmesh.security.sealing import Unsealed, purpose_of_data
 from zmesh.statistics import NodeActivity, Statistics
 from zmesh.storage.messages import DeadLetter
@@ -571,14 +571,16 @@ class AgentNetwork:
         with self._joined.plane.runtime.tracing.continuing(headers):
             yield
 
-    async def all_losses(self, timeout_s: float = 2.0) -> list[Loss]:
+    async def all_losses(
+        self, timeout_s: float = 2.0, *, on_unreached: Callable[[Unreached], object] | None = None
+    ) -> list[Loss]:
         """Collect ``losses`` from all nodes: up to 100 nodes, and the last 100 entries of each.
 
-        Leaves out nodes that do not answer in time, and nodes that a policy forbids to tell this one. Raises
-        ``NotJoined``.
+        Leaves out nodes that do not answer in time, and nodes that a policy forbids to tell this one.
+        ``on_unreached`` is called for each of these, and for each machine that is off. Raises ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
-        return await (await self._own_with_news()).activity.losses(timeout_s)
+        return await (await self._own_with_news()).activity.losses(timeout_s, on_unreached)
 
     async def why(self, message_id: str) -> Explanation:
         """Find out what happened to a message.

@@ -187,7 +187,9 @@ class Node:
         self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
         self._coordination = None if is_late else self._make_coordination()
         self.maintenance = self._make_maintenance()
-        self.activity = MeshActivity(self.plane, self.registry, self._link_to, self.statistics, self.problems)
+        self.activity = MeshActivity(
+            self.plane, self.registry, self._link_to, self.statistics, self.problems, lambda up: self.reach.absent(up)
+        )
         self.inventory = MeshInventory(self.plane, self.registry, credentials, self._link_to)
         self.reach = ReachCheck(
             self.plane, self.registry, credentials, self.control, self._link_to, self.problems, self._revocation_of

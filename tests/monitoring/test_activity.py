@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
+import zmesh.security
 from tests.integration.meshes import Mesh, agents, in_loop, link_of, node_of, until
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.outbox import Outbox
@@ -44,7 +45,9 @@ async def test_losses_of_all_nodes_are_told_to_who_administers_the_mesh(tmp_path
         assert [loss.message_id for loss in losses] == [loss.message_id for loss in b.losses()[-len(losses) :]]
         assert {(loss.cause, loss.from_node, loss.to_agent) for loss in losses} == {("handler_error", "a", 9)}
         await b.apply_policy(b"[b]\nnodes = ['b']\nmay.do = 'everything'\n")
-        assert await a.all_losses() == []
+        unreached: list[zmesh.security.Unreached] = []
+        assert await a.all_losses(on_unreached=unreached.append) == []
+        assert [(each.node_id, each.cause) for each in unreached] == [("b", "refused")]
 
 
 @in_loop

@@ -187,7 +187,7 @@ def test_a_node_that_stands_still_is_not_shown_as_active(watchful: NodeHere, tmp
         lines = run_here("zmesh", "members", "--preset", "lan", home=tmp_path).stdout.decode().splitlines()
         assert [line for line in lines if line.startswith("second ") and " active  " in line] == []
         watchful.event("node_died")
-        assert b"Not reached: second (cannot be reached now)" in through_door("losses", "--all", home=tmp_path).stderr
+        assert b"Not reached: second (off or cut off)" in through_door("losses", "--all", home=tmp_path).stderr
         assert b"Not reached: second (off or cut off" in through_door("policy", "remove", home=tmp_path).stderr
         second.signal(signal.SIGCONT)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from heapq import nlargest
 from typing import Final, TypeVar
 
@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from zmesh.core.life import Loss, LossCause
+from zmesh.core.membership.messages import NodeRecord
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout, UsageError
 from zmesh.incidents import Incident
 from zmesh.messaging.data_plane import DataPlane
@@ -20,6 +21,7 @@ from zmesh.messaging.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
+from zmesh.security.reach import Unreached
 from zmesh.statistics import Durations, NodeActivity, Statistics
 from zmesh.wire.data import (
     MAX_DETAIL_CHARS,
@@ -36,6 +38,7 @@ from zmesh.wire.limits import INLINE_BYTES
 MICROSECONDS: Final = 1_000_000
 REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
 WITHHELD: Final = "the policy does not let this node 'administer': type 'zmesh doctor' on that machine for the details"
+TOO_MANY: Final = f"only {MAX_REPORTED} nodes are asked: type the command there"
 
 T = TypeVar("T")
 
@@ -50,9 +53,10 @@ class MeshActivity:
         link_to: Callable[[str], Link],
         statistics: Callable[[], Statistics],
         problems: Callable[[], list[Incident]],
+        absent: Callable[[Collection[str]], Awaitable[set[str]]],
     ) -> None:
-        """``statistics`` and ``problems`` return those of this node."""
-        self._problems = problems
+        """``statistics`` and ``problems`` return those of this node. For ``absent`` see ``ReachCheck``."""
+        self._problems, self._absent = problems, absent
         self._own = plane.runtime.node_id
         self._links, self._mailboxes = plane.links, plane.mailboxes
         self._registry, self._link_to, self._statistics = registry, link_to, statistics
@@ -122,20 +126,36 @@ class MeshActivity:
         report = replace(report, problems=told)
         return replace(report, errors=_fitting(self._errors(), _room_in(report))) if may_read else report
 
-    async def losses(self, timeout_s: float) -> list[Loss]:
+    async def losses(self, timeout_s: float, on_unreached: Callable[[Unreached], object] | None = None) -> list[Loss]:
         """See ``AgentNetwork.all_losses``."""
-        records = [each for each in self._registry.records_up() if each.tells_activity and not each.client]
-        others = [each.node_id for each in records if each.node_id != self._own][:MAX_REPORTED]
-        told = await asyncio.gather(*(self._losses_of(node_id, timeout_s) for node_id in others))
+        records = [each for each in self._registry._records_here() if not each.client and each.node_id != self._own]
+        told = await asyncio.gather(*(self._losses_of(each, timeout_s) for each in records[:MAX_REPORTED]))
+        if on_unreached is not None:
+            off = await self._absent([each.node_id for each in records])
+            unreached = [
+                *(each for each in told if isinstance(each, Unreached)),
+                *(Unreached(each.node_id, "not_asked", TOO_MANY) for each in records[MAX_REPORTED:]),
+                *(Unreached(name, "off", "off or cut off") for name in off),
+            ]
+            for each in sorted(unreached, key=lambda each: each.node_id):
+                on_unreached(each)
         own = self._runtime.losses.ledger.losses()[-MAX_REPORTED:]
-        return sorted((loss for losses in (own, *told) for loss in losses), key=lambda loss: loss.when_ms)
+        found = (loss for losses in (own, *told) if isinstance(losses, list) for loss in losses)
+        return sorted(found, key=lambda loss: loss.when_ms)
 
-    async def _losses_of(self, node_id: str, timeout_s: float) -> list[Loss]:
+    async def _losses_of(self, record: NodeRecord, timeout_s: float) -> list[Loss] | Unreached:
+        name = record.node_id
+        if not record.tells_activity:
+            return Unreached(name, "earlier_version", "an earlier version, which does not tell its losses")
         try:
             async with asyncio.timeout(timeout_s):
-                report = await self._loss_questions.ask(self._link_to(node_id), AskLosses)
-        except (TimeoutError, NetworkError):
-            return []
+                report = await self._loss_questions.ask(self._link_to(name), AskLosses)
+        except TimeoutError:
+            return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
+        except NetworkError:
+            return Unreached(name, "off", "off or cut off")
+        if not report.losses and not self._runtime.access.may_some(self._own, Act.ADMINISTER):  # a refusal is empty
+            return Unreached(name, "refused", "the policy does not let this node 'administer': type the command there")
         known = frozenset(LossCause)  # a later version may have more causes
         losses = [each for each in reversed(report.losses) if each.cause in known]
         return [Loss(LossCause(each.cause), *astuple(each)[1:]) for each in losses]

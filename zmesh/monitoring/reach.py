@@ -6,7 +6,7 @@ Nodes with the same decisions have the same digest of them. So one question serv
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
@@ -82,15 +82,19 @@ class ReachCheck:
             for record, verdict in zip(records, verdicts, strict=True)
             if verdict is None
         ]
-        asked = {machine_of(each) for each in (own, *(record.node_id for record in records))}
+        off = await self.absent([record.node_id for record in records], concerns)
+        unreached = [*filter(None, verdicts), *(Unreached(name, "off", OFF) for name in off)]
+        return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
+
+    async def absent(self, nodes: Collection[str], concerns: Callable[[str], bool] = lambda machine: True) -> set[str]:
+        """The machines and nodes that are off or cut off, if only these nodes are there."""
+        asked = {machine_of(each) for each in (self._runtime.node_id, *nodes)}
         expected = await self.expected()
         off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
         off |= {
             name for name in await self._lost(expected) if concerns(machine_of(name)) and machine_of(name) not in off
         }
-        off -= {record.node_id for record in records}
-        unreached = [*filter(None, verdicts), *(Unreached(name, "off", OFF) for name in off)]
-        return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
+        return off.difference(nodes)
 
     async def expected(self) -> list[Machine]:
         """The other machines that can take part."""
