@@ -109,6 +109,7 @@ GIVEN: Final = (
 # Members without an underscore that other modules of zmesh use, and users do not.
 INTERNAL: Final[Mapping[str, str]] = {
     "Agent": "queues plain_route forget_routes forget_route",
+    "Authority": "inventory_records",
     "Coordination": "rest leave renumbered resume unfinished",
     "CoroutineProcess": "loop bury next_deadline",
     "DeadLetter": "message",
@@ -127,7 +128,7 @@ INTERNAL: Final[Mapping[str, str]] = {
     "has_met_nobody certificate_of agents_of",
     "Retention": "new_records",
     "Rulings": "policy digest data objection evidence_against signed ruling_on next_number merge store note_members "
-    "history read_policy",
+    "history read_policy role_changes",
     "Simulation": "injector",
     "Statistics": "frozen",
     "StoredNode": "identity",

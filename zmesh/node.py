@@ -152,7 +152,7 @@ class Node:
         )
         identity = self._identity
         verifier = Verifier(identity.mesh_id, identity.authority_public)
-        self._role_changes = self._rulings._role_changes()
+        self._role_changes = self._rulings.role_changes()
         self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
         self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
         self.sealer = Sealer(

@@ -33,7 +33,7 @@ def join(home: Path, host: Keystore, string: str, name: str) -> Keystore:
     answer = authority.enrol(
         make_request(invitation, name, keys),
         NOW,
-        is_withdrawn=lambda label: is_withdrawn(label, authority._inventory(), host.rulings()),
+        is_withdrawn=lambda label: is_withdrawn(label, authority.inventory_records(), host.rulings()),
     )
     machine = Keystore(home / name, "lab")
     machine.save_enrolled(replace(open_answer(invitation, keys, answer, NOW), rulings=host.rulings().data()))
@@ -62,7 +62,7 @@ def roles_at(judge: Keystore, machine: Keystore) -> tuple[str, ...]:
     """The roles of one of the machine's commands, whose certificate the machine signs itself."""
     identity = machine.claim(None, client=True, now_ms=NOW).identity
     verifier = Verifier(identity.mesh_id, identity.authority_public)
-    return certified_roles(verifier, lambda: NOW, judge.rulings()._role_changes)(identity.node_id, identity.certificate)
+    return certified_roles(verifier, lambda: NOW, judge.rulings().role_changes)(identity.node_id, identity.certificate)
 
 
 @pytest.mark.parametrize("is_old_home", [False, True])

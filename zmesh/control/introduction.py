@@ -253,7 +253,7 @@ class IntroductionServer:
         return ruling is not None and ruling.standing is Standing.REVOKED
 
     def _is_withdrawn(self, label: str, authority: Authority) -> bool:
-        return is_withdrawn(label, authority._inventory(), self._rulings)
+        return is_withdrawn(label, authority.inventory_records(), self._rulings)
 
     def _is_taken(self, name: str, holder: bytes) -> bool:
         """Whether another machine has this name.
@@ -283,9 +283,7 @@ class IntroductionServer:
                 verified,
                 self._now_ms(),
                 is_revoked=lambda holder: self._is_revoked(KeyNames(holder, holder)),
-                roles=self._rulings._role_changes().given.get(
-                    holder_of(verified.curve_public, verified.signing_public)
-                ),
+                roles=self._rulings.role_changes().given.get(holder_of(verified.curve_public, verified.signing_public)),
             )
             sealed = seal_answer(certificate, self._identity.gate_secret, verified.curve_public).sealed
         except CertificateRefused as refusal:

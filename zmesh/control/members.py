@@ -81,7 +81,7 @@ class MemberRulings:
         self._incidents = incidents
         self.revocation_of = verifier.revocation_of
         self.data = rulings.data
-        self.role_changes = rulings._role_changes
+        self.role_changes = rulings.role_changes
         self._is_stored = True
 
     @property

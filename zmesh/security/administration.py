@@ -243,7 +243,7 @@ class Administration:
         if name in self._own:
             raise UsageError(f"{name} is this machine, which has the founding key: it needs no share")
         verified = member.verified
-        roles = self._rulings._role_changes().given.get(member.machine.holder)
+        roles = self._rulings.role_changes().given.get(member.machine.holder)
         certificate = self._authority.give_share(
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
         )

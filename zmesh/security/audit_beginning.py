@@ -50,7 +50,7 @@ class SignedBeginning(Struct, frozen=True):
     def roles(self, rulings: Rulings) -> tuple[str, ...]:
         """Those that the signer's machine has now."""
         _, machine, keys = prove(machine_certificate((self.beginning.by, self.certificate))[1], *rulings.mesh)
-        return tuple(rulings._role_changes().roles_of(keys.public_keys[0].holder, machine.roles))
+        return tuple(rulings.role_changes().roles_of(keys.public_keys[0].holder, machine.roles))
 
     def entry(self, at_ms: int, detail: str) -> AuditEntry:
         """The entry about it, in the new log and in those of witnesses."""

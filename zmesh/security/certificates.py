@@ -909,7 +909,7 @@ class Authority(HoldsSecrets):
         """A value that changes whenever this machine issues a certificate or an invitation."""
         return self._store.stamp()
 
-    def _inventory(self) -> InventoryRecords:
+    def inventory_records(self) -> InventoryRecords:
         """The entries that this machine has stored in its inventory."""
         return self._store.inventory.read()
 

@@ -144,7 +144,7 @@ class Inventory:
 
     def listing(self, now_ms: int, *, warns: bool = True) -> InventoryListing:
         """The machines and the invitations. Warnings take the time to read the policy."""
-        records, changes = self._records(now_ms), self.rulings._role_changes()
+        records, changes = self._records(now_ms), self.rulings.role_changes()
         machines = [self._machine(entry, changes) for entry in records.machines]
         if warns and any(each.roles for each in machines):
             named = named_roles(self.rulings)

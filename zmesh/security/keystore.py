@@ -394,7 +394,7 @@ class Keystore:
         links = decode_chain(given or machine.certificate)
         leaf = links[0].certificate
         holder = key_names(machine.keys.curve_public, machine.keys.signing_public).holder
-        if not given and self.rulings()._role_changes().given.get(holder, leaf.roles) != leaf.roles:
+        if not given and self.rulings().role_changes().given.get(holder, leaf.roles) != leaf.roles:
             return machine
         is_half_spent = leaf.not_after_ms - now_ms <= (leaf.not_after_ms - leaf.not_before_ms) // 2
         return machine if is_half_spent or (len(links) > 1 and is_founder_there) else None

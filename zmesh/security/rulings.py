@@ -159,7 +159,7 @@ class Rulings:
         """The id of the mesh, and the public key of its authority."""
         return self._mesh_id, self._authority_public
 
-    def _role_changes(self) -> RoleChanges:
+    def role_changes(self) -> RoleChanges:
         """The roles that the authority has changed since it certified them."""
         given, without_share = {}, set()
         with self._lock:
