@@ -243,6 +243,27 @@ async def test_what_a_policy_pauses_is_a_problem_until_it_continues_or_ends_and_
     await soon(lambda: not paused())
 
 
+@pytest.mark.slow
+@simulated
+async def test_forbidden_work_is_offered_ever_more_rarely_and_again_as_soon_as_it_is_allowed(mesh):
+    hub, phone = await pair(mesh)
+    runs = []
+
+    async def work():
+        runs.append(mesh.now)
+        await asyncio.Event().wait()
+
+    await phone.coordinator.singleton("one", work, ttl_s=3.0)
+    await soon(lambda: runs)
+    await hub.apply_policy(HUB)
+    await asyncio.sleep(20.0)
+    before = sum(each.count for each in (await hub.policy_status()).refusals)
+    await asyncio.sleep(25.0)
+    assert sum(each.count for each in (await hub.policy_status()).refusals) <= before + 2
+    await hub.apply_policy(OPEN)
+    await soon(lambda: len(runs) == 2, 8.0)
+
+
 @simulated
 async def test_a_function_that_is_forbidden_later_leaves_the_list_and_its_stream_names_the_line(mesh):
     async def count() -> AsyncIterator[int]:

@@ -78,7 +78,7 @@ class KeyedHost:
 
     async def offer(self) -> None:
         """Keep an entry among the hosts, and make another one when its lease is lost."""
-        retry = OfferRetry(self._name)
+        retry = OfferRetry(self._name, self._store)
         while True:
             place, entry = f"{self._table.prefix}node/{self._entry.process}/", msgspec.msgpack.encode(self._entry)
             term = Lock(self._store, place, self._ttl_s, None, entry, trust_s=self._entry.least_trust_s)

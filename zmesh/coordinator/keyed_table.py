@@ -16,7 +16,7 @@ from zlib import crc32
 
 import msgspec
 
-from zmesh.coordinator.singletons import REFUSED_RETRY_S, RETRY_S, TRUST_S
+from zmesh.coordinator.singletons import RETRY_S, TRUST_S
 from zmesh.core.strong import KeyValue
 from zmesh.errors import NetworkError, Refused
 from zmesh.state.strong.guard import WORK
@@ -103,6 +103,7 @@ class SlotTable:
 
     async def follow(self, known: asyncio.Future[None], review: Callable[[], None]) -> None:
         """Keep the copy current, and call ``review`` after each change. ``known`` is set after the first attempt."""
+        waited_s = 0.0
         while True:
             try:
                 items, revision = await self._store.items(self.prefix, ANSWER_S)
@@ -121,7 +122,10 @@ class SlotTable:
                     known.set_exception(error)
                 elif not known.done():
                     known.set_result(None)
-                await asyncio.sleep(REFUSED_RETRY_S if isinstance(error, Refused) else RETRY_S)
+                if isinstance(error, Refused):
+                    waited_s = await self._store.wait_after_refusal(waited_s)
+                else:
+                    await asyncio.sleep(RETRY_S)
 
     def _take(self, items: Iterable[KeyValue], review: Callable[[], None]) -> None:
         for item in items:

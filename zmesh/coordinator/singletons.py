@@ -55,7 +55,6 @@ LOOK_S: Final = 0.1  # between two checks of a lease that was not renewed in tim
 # the number of failed checks after which the work is cancelled; a node is declared dead later than that
 PATIENCE: Final = 18
 RETRY_S: Final = 0.5  # after the strong store could not be reached
-REFUSED_RETRY_S: Final = 5.0  # after the policy has refused the work: the next policy may allow it again
 PAUSE: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
 RECOVERED_S: Final = 10.0  # without another failure after that pause, until the work no longer counts as failing
 WELL_S: Final = 600.0  # a singleton that has run for so long is not what ended the processes before
@@ -73,15 +72,18 @@ def trust_s_of(dead_after_s: float) -> float:
 class OfferRetry:
     """The pauses between attempts to offer work. It warns once when a policy begins to refuse the work."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._is_refused = False
+    def __init__(self, name: str, store: StrongStore) -> None:
+        self._name, self._store = name, store
+        self._is_refused, self._waited_s = False, 0.0
 
     async def pause(self, error: NetworkError) -> None:
         was_refused, self._is_refused = self._is_refused, isinstance(error, Refused)
         level = logging.WARNING if self._is_refused and not was_refused else logging.DEBUG
         logger.log(level, "%s cannot be offered now: %s", self._name, error)
-        await asyncio.sleep(REFUSED_RETRY_S if self._is_refused else RETRY_S)
+        if self._is_refused:
+            self._waited_s = await self._store.wait_after_refusal(self._waited_s)
+        else:
+            await asyncio.sleep(RETRY_S)
 
 
 def with_term(work: object) -> Work:
@@ -323,7 +325,7 @@ class Singleton:
 
     async def _compete(self) -> None:
         """Queue for the work and do it, in an endless loop."""
-        retry = OfferRetry(self.name)
+        retry = OfferRetry(self.name, self._store)
         while True:
             own = self._own().encode()  # it changes if the node is renumbered
             term = Lock(self._store, self._queue, self._ttl_s, None, own, self._on_queued, self._trust_s)

@@ -35,6 +35,7 @@ from zmesh.process.loop import LoopThread
 from zmesh.security.pauses import Pauses
 from zmesh.state.strong.absence import Attendance, explain_missing
 from zmesh.state.strong.store import (
+    REFUSED_RETRY,
     ChangesGone,
     StrongMember,
     StrongStatus,
@@ -97,6 +98,7 @@ class StrongClient(StrongStore):
         """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction."""
         super().__init__(clock, incidents)
         self._check = check
+        self._new_rights = asyncio.Event()  # set and replaced when a policy or a role changes
         self._exists, self._attendance, self._candidates = exists, attendance, candidates
         self._least_wait_s = least_wait_s
         self._requests, self._watches = requests, watches
@@ -364,6 +366,22 @@ class StrongClient(StrongStore):
 
     def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         return self._watches.watch(watched, since)
+
+    def rights_changed(self) -> None:
+        """Continue the watches that have paused, and the calls that wait after a refusal."""
+        self._watches.rights_changed()
+        changed, self._new_rights = self._new_rights, asyncio.Event()
+        changed.set()
+
+    async def wait_after_refusal(self, last_s: float) -> float:
+        """The waits grow, since new rights end them. Only those that come with a new capability do not."""
+        wait_s = REFUSED_RETRY.longer(last_s)
+        try:
+            async with asyncio.timeout(wait_s):
+                await self._new_rights.wait()
+        except TimeoutError:
+            return wait_s
+        return 0.0
 
     def watch_patiently(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         return self._watches.watch(watched, since, may_pause=True)

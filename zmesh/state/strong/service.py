@@ -297,7 +297,7 @@ class StrongService:
         """End all watches, because some nodes may no longer read the keys. They ask again, and are refused."""
         for node_id in self._server.watchers:
             self._server.node_lost(node_id, partial(self._send, node_id))
-        self._watches.rights_changed()
+        self.client.rights_changed()
         if self.member is not None:
             self._access.note_keeper()
 

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, Self, TypeVar
 
 import msgspec
 
+from zmesh.core.backoff import Backoff
 from zmesh.core.strong import (
     Compare,
     CompareTarget,
@@ -45,6 +46,7 @@ from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.strong")
 
+REFUSED_RETRY: Final = Backoff(5.0, 60.0)  # each refusal by the mesh's policy is an entry of the audit log
 ELSEWHERE: Final = "this mesh keeps its strong keys in a store of yours: look after that with its own tools"
 
 
@@ -70,6 +72,11 @@ class StrongStore(ABC):
         A store that is slow, holds a short election, or was never created is not absent. Asking costs nothing.
         """
         return ""
+
+    async def wait_after_refusal(self, last_s: float) -> float:
+        """Wait until a refused call is worth another attempt. Pass what the previous wait has returned, or 0."""
+        await asyncio.sleep(REFUSED_RETRY.first_s)
+        return 0.0
 
     def report_absence(self, incidents: IncidentLog, *, is_quiet: bool) -> None:
         """Pass on a change of ``absence``. Call this regularly; ``is_quiet`` on a node that does not need the store."""
