@@ -22,7 +22,6 @@ from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, PeerNotice, RolesNotice, endpoint_of
-from zmesh.lazy import load
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
@@ -48,7 +47,7 @@ from zmesh.security.inventory import named_roles, role_warnings
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.security.sealing import Sealer
-from zmesh.state.late import LateStart
+from zmesh.state.late import LateStart, load_state
 from zmesh.statistics import Statistics
 from zmesh.upkeep.file_service import FileService
 
@@ -111,11 +110,6 @@ def _tenure_of(config: NetworkConfig, *, is_worker: bool) -> Tenure:
     return Tenure.UNNAMED if config.node_id is None else Tenure.NAMED
 
 
-def _load_state() -> None:
-    load("zmesh.state.state")
-    load("zmesh.coordinator.coordination")
-
-
 class Node:
     """All components of a node, from joining to leaving."""
 
@@ -134,7 +128,7 @@ class Node:
         """
         is_late = delays_state and config.client and config.strong is None
         if not is_late:
-            _load_state()
+            load_state()
         escape_logs()
         self.config = config
         self.is_leaving = False
@@ -228,7 +222,7 @@ class Node:
     def begin_state(self) -> tuple[StateHost, Coordination]:
         """Create and start what ``delays_state`` has left out, if anything. Call this on the event loop."""
         if self._shared is None or self._coordination is None:
-            _load_state()
+            load_state()
             self._shared = self._make_shared()
             self._coordination = self._make_coordination()
             self._shared.start()
