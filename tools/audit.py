@@ -167,14 +167,18 @@ def verify_on_disk(choice: ClientChoice, offline: bool) -> Iterator[Report] | No
 )
 async def verify(context: CommandContext, offline: bool) -> Reports:
     await context.until_settled()
-    for report in _verdict_reports(await context.network.check_audit_log()):
+    verdict = await context.network.check_audit_log()
+    machines = {node.node_id.partition("/")[0] for node in context.network.registry.nodes() if not node.is_client}
+    heard = {name.partition("/")[0] for name in (context.network.node_id, *verdict.asked)}
+    for report in _verdict_reports(verdict, sorted(machines - heard)):
         yield report
 
 
-def _verdict_reports(verdict: AuditVerdict) -> Iterator[Report]:
+def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iterator[Report]:
     problem = verdict.problem
-    signed = f"{' and '.join(verdict.signers)} countersigned up to entry {verdict.signed}" if verdict.signers else ""
-    fields = msgspec.to_builtins(verdict)
+    signers = " and ".join(", ".join(verdict.signers).rsplit(", ", 1))
+    signed = f"{signers} countersigned up to entry {verdict.signed}" if signers else ""
+    fields = {**msgspec.to_builtins(verdict), "unheard": list(unheard)}
     if problem is not None:
         yield Report("audit", [], fields)
         where = f" ({problem.file})" if problem.file else ""
@@ -186,6 +190,8 @@ def _verdict_reports(verdict: AuditVerdict) -> Iterator[Report]:
         lines.append(f"the log before this one was damaged, and is kept in ended-audit; {verdict.beginning}")
     if not verdict.asked:
         lines.append(f"no other node was asked: entries after {verdict.signed} could have been cut off at the end")
+    elif unheard:
+        lines.append(f"no answer from {zmesh.security.some_of(list(unheard))}, where a later signature may be kept")
     yield Report("audit", lines, fields)
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 import zmesh
+import zmesh.security
 from zmesh.errors import JournalError, RequestTimeout, UsageError
 from zmesh.model import (
     Capability,
@@ -306,7 +307,10 @@ def _why_report(found: Explanation) -> Report:
     if found.advice:
         lines.append(f"what to do: {found.advice}")
     if is_unknown:
-        reasons = dict.fromkeys(account.detail for account in found.accounts if account.detail)
+        nodes: dict[str, list[str]] = {}
+        for account in found.accounts:
+            nodes.setdefault(account.detail, []).append(account.node_id)
+        reasons = [f"{zmesh.security.some_of(names)}: {detail}" for detail, names in nodes.items() if detail]
         lines = [f"no node has a record of the message {found.message_id!r}: {'; '.join(reasons)}"]
     fields = {
         "message_id": found.message_id,

@@ -154,9 +154,10 @@ def message_report(message: AgentMessage) -> Report:
 
 
 def missed_report(missed: MissedMessages) -> Report:
-    """Messages that were lost because this node was too slow."""
+    """Messages that this node will never get, and why."""
     of = "broadcasts" if missed.group is None else f"messages of #{missed.group}"
-    text = f"! missed {missed.count:,} {of} from {missed.node_id}: too slow"
+    why = "the policy forbade them" if missed.was_forbidden else "too slow, or cut off"
+    text = f"! missed {missed.count:,} {of} from {missed.node_id}: {why}"
     return Report("missed", [text], msgspec.to_builtins(missed), timed=True)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import re
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,15 +20,16 @@ from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
 from zmesh.tools.options import SWITCH, Argument, ClientChoice, Reports, disk_command, keystore_of, network_command
 from zmesh.tools.output import clock_time, table
-from zmesh.tools.reach import told
+from zmesh.tools.reach import gathered, told
 
 if TYPE_CHECKING:
-    from zmesh.security import PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Refusal
+    from zmesh.security import PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Reach, Refusal
 
 POLICY = Path("policy.toml")
 FILE = Argument("file", f"the policy (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
 ALL_ALLOWED = "there is no policy: every node may do everything"
 NONE_OBSERVED = "no policy is observed: 'zmesh policy observe FILE' begins that"
+GLANCE_S = 0.1  # machines that are off are known without waiting
 VERSION_CHARS = 7
 SHOWN_CHANGES = 10  # after a command that puts a policy in force
 SUMMED_CHANGES = 2  # in a line of the history
@@ -106,8 +108,16 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
         for report in await put_in_force(context, b"", "", "observed no longer", observe=True):
             yield report
     else:
-        for report in _refusals(status):
+        for report in chain(_refusals(status), gathered(await _not_counted(context, status))):
             yield report
+
+
+async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
+    """The nodes whose refusals are missing in a status."""
+    silent = [zmesh.security.Unreached(name, "silent", "no answer for this policy") for name in status.missing]
+    absent = (await context.network.reach(GLANCE_S)).unreached if status.text else ()
+    off = [replace(each, detail="off or cut off") for each in absent if each.cause == "off"]
+    return zmesh.security.Reach((), (*silent, *(each for each in off if each.node_id not in status.missing)))
 
 
 def _refusals(status: PolicyStatus) -> list[Report]:
@@ -125,8 +135,6 @@ def _refusals(status: PolicyStatus) -> list[Report]:
         reports.append(
             Report("", [f"nothing{more} would be refused so far" if status.observed_text else "nothing refused so far"])
         )
-    if status.missing:
-        reports.append(Report("", [f"not counted: {', '.join(status.missing)}, which did not answer"]))
     return reports
 
 

@@ -302,12 +302,13 @@ class AgentMessage(msgspec.Struct, gc=False):
 
 
 class MissedMessages(msgspec.Struct, frozen=True):
-    """``count`` consecutive messages that an agent will never get, as its node was too slow (``Agent.on_missed``)."""
+    """``count`` consecutive messages that an agent will never get (``Agent.on_missed``)."""
 
     node_id: str  # the publisher's node
     group: str | None  # None for broadcasts
     count: int  # the number of messages
     first_message_id: str  # the id of the first of them
+    was_forbidden: bool = False  # a policy forbade the group meanwhile; otherwise the agent was too slow, or cut off
 
 
 class DistributedState(msgspec.Struct, kw_only=True):

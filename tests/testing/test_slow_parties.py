@@ -233,6 +233,22 @@ async def test_callbacks_and_generators_that_raise_a_cancellation_end_nothing_in
     await asyncio.wait_for(asyncio.gather(a.call(serve), a.call(ask)), 1)
 
 
+@directed
+async def test_the_losses_of_all_nodes_name_those_that_are_silent_or_gone(mesh):
+    a, b, _ = await pair(mesh)
+
+    async def unreached():
+        found = []
+        await a.call(a.network.all_losses, 0.3, on_unreached=found.append)
+        return [(each.node_id, each.cause) for each in found]
+
+    assert await unreached() == []
+    b.host.pause()
+    assert await unreached() == [("b", "silent")]
+    await asyncio.sleep(15)
+    assert await unreached() == [("b", "off")]
+
+
 # -- a policy that is undone -------------------------------------------------------------------------------------------
 
 POLICY = b'[all]\nnodes = ["a"]\nmay.do = "everything"\n[screens]\nnodes = ["b"]\nmay.subscribe-to = ["%s"]'
@@ -254,8 +270,11 @@ async def test_undoing_a_policy_brings_back_groups_and_the_last_values_of_the_ti
     screen = await b.agent(2, handler=lambda message: got.append(message.key))
     options = {"group": "news.home", "queue": "one"} if joined == "queue" else {"group": joined, "last_values": True}
     await b.call(screen.join_group, **options)
+    missed = []
+    await b.call(screen.on_missed, missed.append)
     await publish(b"news.>", "before")
     await publish(b"other", "between")
     assert got == ["before"]
     await publish(b"news.>", "after")
     assert got == (["before", "after"] if joined == "queue" else ["before", "between", "after"])
+    assert [(each.count, each.was_forbidden) for each in missed] == ([] if joined == "queue" else [(1, True)])

@@ -189,6 +189,10 @@ def test_a_node_that_stands_still_is_not_shown_as_active(watchful: NodeHere, tmp
         watchful.event("node_died")
         assert b"Not reached: second (off or cut off)" in through_door("losses", "--all", home=tmp_path).stderr
         assert b"Not reached: second (off or cut off" in through_door("policy", "remove", home=tmp_path).stderr
+        (policy := tmp_path / "all.toml").write_text('[everyone]\nmay.do = "everything"\n')
+        for words in (("observe", str(policy)), ("observe",)):
+            counted = through_door("policy", *words, home=tmp_path)
+            assert (counted.returncode, b"Not reached: second (off or cut off" in counted.stderr) == (5, True)
         second.signal(signal.SIGCONT)
 
 

@@ -36,7 +36,7 @@ _ADVICE: Final[dict[str, str]] = {
         "'zmesh dead-letters replay N' tries it again"
     ),
     LossCause.DAMAGED: "the disk returned other data than was written: check the disk",
-    LossCause.TOPIC_GAP: "the subscriber was too slow, or away for too long",
+    LossCause.TOPIC_GAP: "the subscriber was too slow or away for too long, or a policy forbade it the group",
     LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or away for too long",
     LossCause.REFUSED: "'zmesh policy explain' says which line would allow it",
 }

@@ -383,10 +383,17 @@ class Subscriptions:
                 feed.hold(held_bytes)
             elif isinstance(effect, Lost):
                 prefix, node_id = feed.origin.id_prefix, feed.node_id
-                self._runtime.losses.note(LossCause.TOPIC_GAP, prefix, expected, effect.count, from_node=node_id)
-                self._members.report_missed(feed.topic, feed.origin, expected, effect.count)
                 where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
                 why = "the policy forbade this node to hear them" if feed.was_forbidden else "this node lagged behind"
+                self._runtime.losses.note(
+                    LossCause.TOPIC_GAP,
+                    prefix,
+                    expected,
+                    effect.count,
+                    detail=why if feed.was_forbidden else "",
+                    from_node=node_id,
+                )
+                self._members.report_missed(feed.topic, feed.origin, expected, effect.count, feed.was_forbidden)
                 logger.warning("lost %d messages of node %s in %s: %s", effect.count, node_id, where, why)
                 if feed.was_forbidden:
                     self._recall_missed(feed, range(expected, expected + effect.count))
@@ -1063,16 +1070,17 @@ class LocalMembers:
         else:
             self._on_missed[agent_id] = callback
 
-    def report_missed(self, topic: bytes, origin: Origin, first: int, count: int) -> None:
+    def report_missed(self, topic: bytes, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
         """Call the ``on_missed`` callbacks of the agents that receive the topic, for messages that will not arrive."""
         for agent_id in self._receivers_of(topic):
-            self._tell_missed(agent_id, origin, first, count)
+            self._tell_missed(agent_id, origin, first, count, was_forbidden)
 
-    def _tell_missed(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
+    def _tell_missed(self, agent_id: int, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
         callback = self._on_missed.get(agent_id)
         try:
             if callback is not None:
-                callback(MissedMessages(origin.node_id, origin.group, count, f"{origin.id_prefix}{first:x}"))
+                first_id = f"{origin.id_prefix}{first:x}"
+                callback(MissedMessages(origin.node_id, origin.group, count, first_id, was_forbidden))
         except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
             logger.exception("the on_missed callback of agent %d raised", agent_id)
 
