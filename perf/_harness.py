@@ -228,12 +228,15 @@ def play_role(argv: list[str], roles: Mapping[str, Role]) -> bool:
 
 
 async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> None:
-    """Wait until ``done`` is set, or until ``progress`` has stood still for ``STALL_S``."""
+    """Wait until ``done`` is set, or until ``progress`` has stood still for ``STALL_S``.
+
+    While it is 0, the other side may still be starting.
+    """
     before = -1
     while not done.is_set() and progress() != before:
         before = progress()
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(done.wait(), STALL_S)
+            await asyncio.wait_for(done.wait(), STALL_S if before else START_S)
 
 
 def latency_values(samples_ns: list[int]) -> dict[str, float]:

@@ -63,6 +63,7 @@ async def test_witnesses_accept_a_beginning_only_from_an_administrator_and_notic
         desk, lamp, log = mesh["desk"], mesh["lamp"], tmp_path / "lamp" / FIRST
         await desk.apply_policy(b'[admins]\nnodes = ["desk"]\nmay.administer = true\n')
         assert await node_of(lamp).auditor.checkpoint() == 1
+        await until(lambda: b"log.countersigned" in log.read_bytes(), "the signature is written")
         log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:1]))
         assert await node_of(lamp).auditor.checkpoint() == 0
         assert (alarms(desk), alarms(lamp)) == (["audit_rewound"], ["audit_changed"])
