@@ -8,12 +8,14 @@ import zmesh
 from tests.integration.meshes import node_of, until
 from tests.integration.test_state import CAUSAL, STRONG, until_three_vote
 from tests.testing.meshes import SimulatedMesh, simulated
+from zmesh.blocking.client import ClientNetwork
 from zmesh.state.late import DELAY_S
 
 
 async def late_client(mesh: SimulatedMesh, beside: zmesh.AgentNetwork) -> zmesh.AgentNetwork:
-    client = mesh.network("client", client=True, bootstrap=beside.info().addresses)
-    client._delays_state = True
+    config = mesh.network("client", client=True, bootstrap=beside.info().addresses).config
+    client = ClientNetwork(config, mesh.simulation.world.host("client").process.planes)
+    mesh.nodes.append(client)
     await client.join_network()
     return client
 
@@ -27,7 +29,7 @@ async def test_a_client_keeps_the_causal_history_that_arrives_before_it_uses_sta
     client = await late_client(mesh, a)
     await (await client.register_agent()).request(7, b"")
     assert mesh.now - began < DELAY_S
-    assert node_of(client).shared._past.vectors == node_of(a).shared._past.vectors != {}
+    assert node_of(client).shared.past.vectors == node_of(a).shared.past.vectors != {}
 
 
 @simulated

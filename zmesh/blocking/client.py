@@ -212,13 +212,13 @@ class BlockingClient:
             if self._is_closed:
                 raise NotJoined("this client is closed: make another one with zmesh.connect()")
             if self._node is None or self._node.is_ended:
-                node = NodeThread(_ClientNetwork(_of_client(self._config or NetworkConfig())))
+                node = NodeThread(ClientNetwork(_of_client(self._config or NetworkConfig())))
                 node.start()
                 self._node = node
             return self._node
 
 
-class _ClientNetwork(AgentNetwork):
+class ClientNetwork(AgentNetwork):
     """Calls of functions need no shared state, and programs get at the network only by ``run``, which begins it."""
 
     _delays_state = True

@@ -467,12 +467,12 @@ class StateHost:
             peers.wait,
             runtime.access,
         )
-        self._past = CausalPast()
+        self.past = CausalPast()
         self.channel.listen(Service.CAUSES, self._receive_causes)
         versioned = Versioned(self.weak)
         levels: dict[ConsistencyLevel, Level] = {
             ConsistencyLevel.EVENTUAL: Eventual(self.weak, versioned),
-            ConsistencyLevel.CAUSAL: Causal(self.weak, versioned, self._past, self._announce_causes),
+            ConsistencyLevel.CAUSAL: Causal(self.weak, versioned, self.past, self._announce_causes),
             ConsistencyLevel.QUORUM: Quorum(self.weak, versioned, runtime.node_id, runtime.incarnation),
             ConsistencyLevel.STRONG: Strong(store, self.strong.members),
         }
@@ -531,12 +531,12 @@ class StateHost:
 
     def _receive_causes(self, node_id: str, payload: bytes) -> None:
         if self.weak.guard.may_have(node_id):
-            self._announce_causes(self._past.add(decode_causes(payload)))
+            self._announce_causes(self.past.add(decode_causes(payload)))
 
     def _greet(self, node_id: str) -> None:
         """Send a new peer this node's causal history, ahead of the first message to it."""
-        if self._past.vectors:
-            self._send_causes(node_id, notes_of(self._past.vectors))
+        if self.past.vectors:
+            self._send_causes(node_id, notes_of(self.past.vectors))
 
     def _send_causes(self, node_id: str, notes: Iterable[bytes]) -> None:
         for note in notes:
