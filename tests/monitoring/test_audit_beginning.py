@@ -98,7 +98,9 @@ async def test_a_witness_that_was_away_is_told_later_and_keeps_its_signatures_be
         assert [await node_of(each).auditor.checkpoint() for each in (mesh["lamp"], desk)] == [1, 1]
         await mesh.stop("lamp")
         await until(lambda: not sees(desk, "lamp"), "it has left")
-        log.write_bytes(log.read_bytes().replace(b"node.started", b"node.stopped", 1))
+        with log.open("r+b") as file:  # in place, since the node may be appending
+            file.seek(file.read().index(b"node.started"))
+            file.write(b"node.stopped")
         await desk.accept_audit_log("an editor")
         await mesh.stop("desk")
         desk, lamp = await mesh.start("desk"), await mesh.start("lamp")

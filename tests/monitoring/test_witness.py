@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from tests.integration.meshes import PATIENCE_S, in_loop, node_of, until
+import zmesh
+from tests.integration.meshes import PATIENCE_S, config, in_loop, node_of, until
 from tests.integration.test_revoked import incidents, machines, sees
 from zmesh.monitoring.witness import ANSWER_BYTES, MAX_SIGNED, WITNESSES, SignedLogs
 from zmesh.security.audit import LogEnd
@@ -94,3 +95,20 @@ async def test_a_witness_refuses_an_earlier_end_even_after_a_restart_and_both_no
             assert await witness_of(desk).have_countersigned(replace(END, number=19)) == 0
         assert len(incidents(lamp, "audit_rewound")) == 1
         assert "lamp has countersigned entry 20" in incidents(desk, "audit_changed")[0]
+
+
+@in_loop
+async def test_a_cut_is_found_by_the_signature_for_a_program_that_has_ended(tmp_path):
+    async with machines(tmp_path, "desk", "lamp") as mesh:
+        desk, (log,) = mesh["desk"], (tmp_path / "desk").glob("*/audit/*.jsonl")
+        job = mesh.nodes["job"] = zmesh.AgentNetwork(config(tmp_path / "desk", "desk/job"))
+        await job.join_network(desk.info().addresses)
+        await job.registry.wait_for_nodes(3, PATIENCE_S)
+        assert await node_of(job).auditor.checkpoint()
+        await mesh.stop("job")
+        await mesh.stop("desk")
+        log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:2]))
+        desk = await mesh.start("desk")
+        await until(lambda: sees(desk, "lamp") and sees(mesh["lamp"], "desk"), "the witness is there")
+        assert "lamp has countersigned" in str((await desk.check_audit_log()).problem)
+        assert (await witness_of(desk).remembered("desk", log=END.log))[0] == [], "a machine was set up anew"

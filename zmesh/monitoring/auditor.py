@@ -354,9 +354,11 @@ class Auditor:
             raise KeystoreError("this node has no key directory, and so no audit log")
         return files
 
-    async def _remembered(self, among: Sequence[str] | None = None) -> tuple[list[Checkpoint], list[str]]:
+    async def _remembered(
+        self, among: Sequence[str] | None = None, log: str | None = None
+    ) -> tuple[list[Checkpoint], list[str]]:
         names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._credentials.neighbours())}
-        found = [await self.witness.remembered(name, among) for name in sorted(names)]
+        found = [await self.witness.remembered(name, among, log) for name in sorted(names)]
         asked = sorted({name for _, answered in found for name in answered})
         return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], asked
 
@@ -364,7 +366,7 @@ class Auditor:
         """See ``AgentNetwork.check_audit_log``. ``among`` has the nodes to ask, if not all."""
         files, identity = self._files, self._credentials.identity
         log = await in_thread(files.log_id)
-        remembered, asked = await self._remembered(among)
+        remembered, asked = await self._remembered(among, log)
         verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
         if verdict.problem is not None and self._log is not None:
             reason = f"the audit log is damaged: {verdict.problem.text}. Find out why, then run 'zmesh audit accept'"

@@ -44,6 +44,7 @@ WITNESSES: Final = 2  # nodes that countersign a log each time, so that one may 
 ANSWER_S: Final = 5.0
 ANSWER_BYTES: Final = 15 * 1024  # less than ``INLINE_BYTES``, since it is one record
 LEAST_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that it cannot fill the logs of others
+MAX_FURTHER: Final = 3  # signatures in an answer that were made for further nodes of a machine
 MAX_SIGNED: Final = 6  # signatures that are remembered for one log
 MAX_LOGS: Final = 10_000  # logs with remembered signatures, some 5 KB each
 
@@ -127,8 +128,13 @@ class Witness:
         records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
         return [each.node_id for each in records if each.node_id != self._runtime.node_id]
 
-    async def remembered(self, node_id: str, among: Sequence[str] | None = None) -> tuple[list[Checkpoint], list[str]]:
-        """The countersignatures of that node's log, and the nodes that have answered. By default all are asked."""
+    async def remembered(
+        self, node_id: str, among: Sequence[str] | None = None, log: str | None = None
+    ) -> tuple[list[Checkpoint], list[str]]:
+        """The countersignatures of that node's log, and the nodes that have answered. By default all are asked.
+
+        Those that were made for other nodes of its machine count if they are for ``log``, the present one.
+        """
         names = [name for name in (self.others() if among is None else among) if name != node_id]
         own = await self._own_beginning()
         proof, ended = (own.proof, own.beginning.ended) if own is not None else (b"", ())
@@ -138,7 +144,7 @@ class Witness:
         found = [
             checkpoint
             for report in filter(None, reports)
-            for checkpoint, _ in self._read(report.proofs, node_id)
+            for checkpoint, _ in self._read(report.proofs, node_id, log)
             if report.refusal is not None or checkpoint.log not in ended  # an earlier version cannot forget them
         ]
         return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
@@ -164,7 +170,7 @@ class Witness:
                 return await in_thread(beginning_of, files, identity.mesh_id, identity.authority_public)
         return None
 
-    def _read(self, proofs: Sequence[bytes], node_id: str) -> list[tuple[Checkpoint, bytes]]:
+    def _read(self, proofs: Sequence[bytes], node_id: str, log: str | None = None) -> list[tuple[Checkpoint, bytes]]:
         identity, found = self._credentials.identity, []
         for proof in proofs:
             try:
@@ -172,7 +178,7 @@ class Witness:
             except ProtocolViolation as violation:
                 logger.warning("a countersignature was dropped: %s", violation)
                 continue
-            if checkpoint.node == node_id:
+            if checkpoint.node == node_id or (machine_of(checkpoint.node), checkpoint.log) == (node_id, log):
                 found.append((checkpoint, proof))
         return found
 
@@ -324,9 +330,15 @@ class SignedLogs:
         return [log for node_id, _, log in self._logs if machine_of(node_id) == machine]
 
     def proofs(self, node_id: str, key: str) -> list[bytes]:
-        """The signatures for logs of that node. If they do not fit into an answer, only the last ones."""
+        """The signatures for logs of that node. If they do not fit into an answer, only the last ones.
+
+        The nodes of a machine write to one log, and a program that had its end signed may never run again. So the
+        answer for a machine's name also has the latest signatures for its further nodes.
+        """
         found = [proof for name, signed in self._logs.items() if name[:2] == (node_id, key) for _, proof in signed]
-        found = found[-MAX_CHECKPOINTS:]
+        further = [signed[-1] for (name, _, _), signed in self._logs.items() if name.startswith(f"{node_id}/")]
+        further.sort(key=lambda each: each[0].at_ms)
+        found = [*found, *(proof for _, proof in further[-MAX_FURTHER:])][-MAX_CHECKPOINTS:]
         while sum(map(len, found)) > ANSWER_BYTES:
             del found[0]
         return found
