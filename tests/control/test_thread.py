@@ -190,6 +190,23 @@ def test_a_node_behind_a_firewall_is_named_with_its_ports(mesh: Mesh) -> None:
 
 
 @pytest.mark.slow
+def test_a_firewall_is_named_also_after_its_node_was_taken_for_dead(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    introduction_failed = Members.introduction_failed
+
+    def after_a_standstill(members: Members, node_id: str, reason: str) -> None:
+        if node_id in members.machine.view.members:
+            members.heard_ms.clear()
+        introduction_failed(members, node_id, reason)
+
+    monkeypatch.setattr(Members, "introduction_failed", after_a_standstill)
+    with Node(mesh.identity("a")) as a, Node(mesh.identity("b"), hosts=("127.0.0.2",)) as b:
+        b.dial(a)
+        wait_for(lambda: a.incidents("one_sided"), "a has noticed")
+
+
+@pytest.mark.slow
 def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

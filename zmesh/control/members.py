@@ -372,11 +372,13 @@ class Members:
         tried = self._routes.failed(node_id)
         self._notices.unreachable(node_id)
         member = self.machine.view.members.get(node_id)
-        if member is None or member.contact != tried or reason != NO_ANSWER:
+        # A node that is taken for dead goes on greeting this one, which may have stood still at the first failure.
+        is_current = member.contact == tried if member is not None else self._links.route_of(node_id) is None
+        if tried is None or not is_current or reason != NO_ANSWER:
             return
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
-        first, host = member.contact.introduction_port, next(iter(member.contact.hosts), "any address")
+        first, host = tried.introduction_port, next(iter(tried.hosts), "any address")
         reason = (
             f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
             f"{first + PORTS_PER_NODE - 1} in the firewall of its machine"
