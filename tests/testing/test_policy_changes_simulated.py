@@ -243,7 +243,6 @@ async def test_what_a_policy_pauses_is_a_problem_until_it_continues_or_ends_and_
     await soon(lambda: not paused())
 
 
-@pytest.mark.slow
 @simulated
 async def test_forbidden_work_is_offered_ever_more_rarely_and_again_as_soon_as_it_is_allowed(mesh):
     hub, phone = await pair(mesh)
