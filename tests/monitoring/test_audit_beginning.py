@@ -108,3 +108,20 @@ async def test_a_witness_that_was_away_is_told_later_and_keeps_its_signatures_be
         assert await node_of(desk).auditor.checkpoint() == 1
         assert (alarms(lamp), (await desk.check_audit_log()).problem) == ([], None)
         assert await node_of(desk).auditor.witness.own_logs_of("lamp")
+
+
+@in_loop
+async def test_an_alarm_can_be_ended_while_the_witness_that_has_raised_it_is_away(tmp_path):
+    async with machines(tmp_path, "desk", "lamp") as mesh:
+        desk, log = mesh["desk"], tmp_path / "desk" / FIRST
+        assert await node_of(desk).auditor.checkpoint() == 1
+        await mesh.stop("desk")
+        log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:2]))
+        desk = await mesh.start("desk")
+        await until(lambda: sees(desk, "lamp") and sees(mesh["lamp"], "desk"), "the witness is there")
+        assert (await desk.check_audit_log()).problem is not None
+        await mesh.stop("lamp")
+        await until(lambda: not sees(desk, "lamp"), "it has left")
+        assert alarms(desk) == ["audit_changed"]
+        await desk.accept_audit_log("restored")
+        assert alarms(desk) == []

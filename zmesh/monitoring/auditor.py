@@ -35,7 +35,7 @@ from zmesh.security.administration import key_label
 from zmesh.security.amendments import AmendmentKind, amendment_in, is_amendment
 from zmesh.security.audit import AuditEntry, AuditEvent, AuditFiles, AuditLog, LogEnd
 from zmesh.security.audit_beginning import SignedBeginning, beginning_of, check_reason, logs_so_far, sign_beginning
-from zmesh.security.audit_check import AuditVerdict, Checkpoint, check_log, end_log
+from zmesh.security.audit_check import AuditProblem, AuditVerdict, Checkpoint, check_log, end_log
 from zmesh.security.policy.observed import texts_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.reach import Reach, Unreached
@@ -405,6 +405,9 @@ class Auditor:
 
     async def _begin_anew(self, signed: SignedBeginning) -> None:
         problem = (await self.check()).problem
+        for each in self._runtime.incidents.problems():  # the witness that has shown the damage may be away now
+            if problem is None and each.kind == IncidentKind.AUDIT_CHANGED:
+                problem = AuditProblem(0, "", f"this was reported: {each.reason}")
         await in_thread(end_log, self._files, signed, problem, self._runtime.wall_ms())
         self._end_alarm()
 

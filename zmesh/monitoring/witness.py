@@ -44,7 +44,6 @@ WITNESSES: Final = 2  # nodes that countersign a log each time, so that one may 
 ANSWER_S: Final = 5.0
 ANSWER_BYTES: Final = 15 * 1024  # less than ``INLINE_BYTES``, since it is one record
 LEAST_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that it cannot fill the logs of others
-MAX_FURTHER: Final = 3  # signatures in an answer that were made for further nodes of a machine
 MAX_SIGNED: Final = 6  # signatures that are remembered for one log
 MAX_LOGS: Final = 10_000  # logs with remembered signatures, some 5 KB each
 
@@ -336,9 +335,9 @@ class SignedLogs:
         answer for a machine's name also has the latest signatures for its further nodes.
         """
         found = [proof for name, signed in self._logs.items() if name[:2] == (node_id, key) for _, proof in signed]
-        further = [signed[-1] for (name, _, _), signed in self._logs.items() if name.startswith(f"{node_id}/")]
+        further = [each for name, signed in self._logs.items() if name[0].startswith(f"{node_id}/") for each in signed]
         further.sort(key=lambda each: each[0].at_ms)
-        found = [*found, *(proof for _, proof in further[-MAX_FURTHER:])][-MAX_CHECKPOINTS:]
+        found = [*found, *(proof for _, proof in further[-MAX_SIGNED:])][-MAX_CHECKPOINTS:]
         while sum(map(len, found)) > ANSWER_BYTES:
             del found[0]
         return found
