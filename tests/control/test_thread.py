@@ -201,7 +201,8 @@ def test_a_firewall_is_named_also_after_its_node_was_taken_for_dead(
         introduction_failed(members, node_id, reason)
 
     monkeypatch.setattr(Members, "introduction_failed", after_a_standstill)
-    with Node(mesh.identity("a")) as a, Node(mesh.identity("b"), hosts=("127.0.0.2",)) as b:
+    hasty = replace(PATIENT, suspect_after_s=0.5, dead_after_s=0.75)  # b greets it once a second
+    with Node(mesh.identity("a"), timings=hasty) as a, Node(mesh.identity("b"), hosts=("127.0.0.2",)) as b:
         b.dial(a)
         wait_for(lambda: a.incidents("one_sided"), "a has noticed")
 

@@ -373,7 +373,7 @@ class Members:
         self._notices.unreachable(node_id)
         member = self.machine.view.members.get(node_id)
         # A node that is taken for dead goes on greeting this one, which may have stood still at the first failure.
-        is_current = member.contact == tried if member is not None else self._links.route_of(node_id) is None
+        is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
         if tried is None or not is_current or reason != NO_ANSWER:
             return
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
