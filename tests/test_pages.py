@@ -112,7 +112,7 @@ OPTIONS_OF_OTHERS = {
     *("--endpoints", "--auto-compaction-mode", "--auto-compaction-retention", "--max-txn-ops", "--max-request-bytes"),
     *("--prefix", "--zmesh-seeds", "--zmesh-first-seed"),
     *("--transport", "--header", "--url", "--bearer-token-env-var"),  # of assistants
-    *("--preload", "--worker-class", "--threads", "--path"),  # of gunicorn, and openapi-python-client
+    *("--preload", "--worker-class", "--threads", "--max-requests", "--path"),  # of gunicorn, and openapi-python-client
     *("--cacert", "--timeout-graceful-shutdown"),  # of curl, and uvicorn
 }
 

@@ -291,7 +291,11 @@ def why_on_disk(choice: ClientChoice, message_id: str, node: str | None) -> list
 async def why(context: CommandContext, message_id: str, node: None = None) -> Reports:
     """``node`` is only used by ``why_on_disk``, which answers if it is given."""
     await context.until_settled()
-    yield _why_report(await context.network.why(message_id))
+    found = await context.network.why(message_id)
+    if context.is_client:  # it has joined only to ask
+        accounts = tuple(each for each in found.accounts if each.node_id != context.network.node_id)
+        found = msgspec.structs.replace(found, accounts=accounts or found.accounts)
+    yield _why_report(found)
 
 
 def _why_report(found: Explanation) -> Report:

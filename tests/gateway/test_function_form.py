@@ -4,7 +4,7 @@ import asyncio
 import json
 import threading
 from collections.abc import Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 from playwright.sync_api import Page, expect
@@ -24,6 +24,9 @@ def page(tmp_path_factory) -> Iterator[Page]:
     link, ended = Future(), Future()
 
     async def serve():
+        # A pool that grows during a test would look like a thread that the test has left open.
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await asyncio.to_thread(int)
         async with gateway(tmp_path_factory.mktemp("shop")) as (network, client), client.get("/health") as health:
             for function in FUNCTIONS:
                 await network.serve(function)
