@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequen
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 import zmesh
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
@@ -152,7 +153,7 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
     findings += [
         problem_finding(activity, problem)
         for activity in told
-        for problem in activity.problems or ()
+        for problem in _once_each(activity.problems or ())
         if not (is_store_absent and problem.kind == "strong_store_absent")
     ]
     up = {node.node_id for node in nodes}
@@ -187,6 +188,16 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
         return None if node.is_client else Finding(False, text, advice)
     text = f"{node.node_id} was not checked: it runs an earlier version of zmesh, which does not tell its problems"
     return None if node.is_client else Finding(None, text)
+
+
+def _once_each(problems: Sequence[Incident]) -> Iterator[Incident]:
+    """Problems of one kind read alike if the policy withholds their details. The oldest stands for all of them."""
+    alike: dict[tuple[str, str, str], list[Incident]] = {}
+    for problem in problems:
+        alike.setdefault((problem.kind, problem.source, problem.reason), []).append(problem)
+    for same in alike.values():
+        first = min(same, key=lambda problem: problem.at_ms)
+        yield first if len(same) == 1 else replace(first, reason=f"{len(same):,} times {first.reason}")
 
 
 def problem_finding(activity: NodeActivity, problem: Incident) -> Finding:

@@ -235,6 +235,10 @@ async def test_only_who_may_administer_reads_the_texts(mesh: SimulatedMesh) -> N
     (problem,) = told.problems
     assert (problem.kind, problem.at_ms, problem.source) == ("agent_failing", b.problems()[0].at_ms, "")
     assert (told.errors, "ValueError" in problem.reason) == ([], False)
+    for source in ("agent 1", "agent 2"):
+        node_of(b).plane.runtime.incidents.begin(IncidentKind.AGENT_FAILING, source=source, reason="it fails")
+    (line,) = await faults(a)
+    assert "3 times agent failing" in line
 
 
 @simulated
