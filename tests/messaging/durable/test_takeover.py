@@ -97,6 +97,20 @@ async def test_messages_for_an_id_that_nobody_has_are_a_problem_at_their_sender(
     await mesh.until(lambda: not waiting(a), 3.0)
 
 
+@pytest.mark.slow
+@directed
+async def test_received_copies_for_a_group_member_that_has_gone_are_no_problem(mesh):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    member = await b.agent(9, handler=(worker := Worker(stuck_at=b"0")))
+    await b.call(member.join_group, "news")
+    await asyncio.sleep(1.0)
+    await (await Sender.on(a)).publish("news", b"0")
+    await mesh.until(lambda: worker.begun, 1.0)
+    await b.start()
+    await asyncio.sleep(WAITING_S + 5.0)
+    assert (waiting(b), b.statistics.durable_inbox_bytes > 0) == ([], True)
+
+
 @directed
 async def test_jobs_of_a_script_that_has_ended_leave_a_stuck_worker_for_good(mesh):
     _, b, agent, _ = await jobs_of_a_script(mesh, WORK, numbers(4))

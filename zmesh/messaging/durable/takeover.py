@@ -192,11 +192,11 @@ class WaitingMessages:
     def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[tuple[StoredRun, str]]]:
         """The runs for these agents in the inbox and in the outbox, each with what it was sent to."""
         waiting: dict[int, list[tuple[StoredRun, str]]] = {}
+        # Members of groups may be away, and their copies expire.
         for run in self._inbox.all_stored() if received else ():
-            if run.to_agent in received:
+            if run.to_agent in received and (run.wanted or not (run.group and run.expires_ms)):
                 waiting.setdefault(run.to_agent, []).append((run, run.wanted))
         for run in self._outbox.all_stored() if unsent else ():
-            # Members of groups may be away, and their copies expire.
             if run.to_agent in unsent and (run.second_text or not run.group):
                 waiting.setdefault(run.to_agent, []).append((run, run.second_text))
         return waiting
