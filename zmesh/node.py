@@ -544,6 +544,13 @@ class Node:
             self._tasks.keep("check of the disk", self._watch_disk)
         if not self.config.client and identity.certificate:  # a simulated node has none
             self._tasks.keep("inventory", self.inventory.keep)
+        if (directory := self.credentials.directory) is not None:
+            from zmesh.upkeep.stopped_nodes import StoppedNodeCleaner  # see ``zmesh/state/late.py``
+
+            cleaner = StoppedNodeCleaner(
+                identity.node_id, directory, self.shared, self.access, self._roles_of, self._incidents
+            )
+            self._tasks.keep("cleaning of stopped nodes' files", cleaner.keep)
 
     async def _watch_disk(self) -> None:
         home = str(self.config.home)

@@ -11,7 +11,7 @@ made meanwhile, and only then sent to other nodes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, zip_longest
 from pathlib import Path
@@ -34,6 +34,7 @@ from zmesh.core.anti_entropy import (
     ReadAnswered,
     ReadRequest,
     Send,
+    ShardDigest,
     ShardPage,
     Synchronised,
 )
@@ -177,6 +178,7 @@ class WeakStore:
         self._unreadable = UnreadableValues(self.guard.may_read)
         self._reader: Actor | None = None  # this node, when its rights were last applied to the disk
         self._scrub_at = self._rights_since = 0.0
+        self.on_keepers_digest: list[Callable[[Digest], None]] = []  # of a node that may store everything
         self.rights_changes = 0  # counts them, for watches
         # Other fields:
         self.quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}
@@ -598,10 +600,28 @@ class WeakStore:
         if not is_admitted:
             if not digest.is_answer and self.guard.may_keep(self._own):
                 self._do(machine.describe(node_id, digest))
-        elif self._unreadable.is_restricted and any(place.node == node_id for place in self._places):
-            self._unreadable.stored_elsewhere(digest, self.copies)
-            if not self._is_clean:
-                self.commit_soon()
+        elif not self.guard.is_open and any(place.node == node_id for place in self._places):
+            for call in self.on_keepers_digest:
+                call(digest)
+            if self._unreadable.is_restricted:
+                self._unreadable.stored_elsewhere(digest, self.copies)
+                if not self._is_clean:
+                    self.commit_soon()
+
+    async def ask_keepers(self, numbers: Collection[int]) -> None:
+        """Have ``on_keepers_digest`` called for these shards. Those with a copy here are compared anyway."""
+        await self.open()
+        self._place()
+        nothing = Shard(self._disk.replica).hashes.total()
+        lacking = tuple(ShardDigest(number, Context(), nothing) for number in numbers if number not in self.copies)
+        for place in self._places:
+            if place.node == self._own:
+                shards = (copy for number, copy in self.copies.items() if number in numbers and copy.is_holder)
+                own = tuple(ShardDigest(copy.number, copy.shard.committed_context, nothing) for copy in shards)
+                for call in self.on_keepers_digest if not self._disk.is_ephemeral else ():
+                    call(Digest(0, own, is_answer=True))
+            elif lacking:
+                self.send(place.node, Digest(0, lacking, is_answer=False))  # without an epoch, it moves no shard
 
     async def news(self) -> None:
         """Wait for the next message of any node."""
