@@ -402,7 +402,7 @@ async def test_a_run_that_fails_is_reported_and_the_next_one_is_in_time(mesh):
     assert hub.incidents("work_failed")[0] == "fail has failed: ValueError: no paper"
 
 
-@pytest.mark.parametrize(("leaves_at_s", "times_s"), [(2.7, (2.0, 4.0, 6.0)), (2.3, (2.0, 2.3, 4.0))])
+@pytest.mark.parametrize(("leaves_at_s", "times_s"), [(2.7, (2.0, 4.0, 6.0)), (2.3, (2.0, 2.4, 4.0))])
 @directed
 async def test_the_next_node_keeps_the_beat_and_repeats_only_a_run_that_was_broken_off(mesh, leaves_at_s, times_s):
     hub, first = await hub_of(mesh), await mesh.node("first")

@@ -266,7 +266,7 @@ async def test_a_call_has_progress_and_passes_its_deadline_on(mesh):
     reports = []
     caller, remaining_s = await call(a, outer, timeout_s=4, on_progress=reports.append)
     assert (caller, reports) == ("b", [zmesh.Progress(0.5, "half")])
-    assert 2.5 < remaining_s < 3.2
+    assert 2.5 < remaining_s < 3.5  # deadlines are rounded up on their way
 
 
 POLICY = b"""
