@@ -262,6 +262,7 @@ def test_a_node_that_stood_still_says_why(
         wait_for(is_said, "it is said", seen=a.incidents)  # a busy machine may stop it for another reason first
 
 
+@pytest.mark.slow
 def test_a_node_that_may_open_no_more_files_says_so_and_connects_later(mesh: Mesh) -> None:
     with Node(mesh.identity("a"), timings=EAGER) as a, Node(mesh.identity("b")) as b:
         with no_more_files():

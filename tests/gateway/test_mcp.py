@@ -328,6 +328,7 @@ async def test_a_list_that_is_cut_says_so(desk, more):
     assert await told(desk, desk.token(), "keys") == {"result": keys[:MOST_LISTED], **more}
 
 
+@pytest.mark.slow
 @at_desk
 async def test_an_assistant_reads_only_so_many_messages_at_once_and_waits_only_so_long(desk):
     bob, loop = desk.token("bob"), asyncio.get_running_loop()

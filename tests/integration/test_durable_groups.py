@@ -182,6 +182,7 @@ async def test_a_policy_lets_members_hear_what_nobody_may_send_them(home: Path) 
     assert heard == [(9, b"0")]
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_member_whose_node_ignores_the_policy_counts_as_nobody(home):
     async with Mesh(home) as mesh:
@@ -243,6 +244,7 @@ async def test_nodes_of_earlier_versions_take_part(tmp_path: Path, earlier_versi
             await asyncio.to_thread(process.communicate)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [False, True])
 @in_loop
 async def test_a_member_gets_its_copy_before_its_node_has_announced_the_agent(home: Path, is_sealed: bool) -> None:

@@ -65,6 +65,7 @@ async def test_they_start_on_demand_and_move_with_their_state_when_nodes_come_an
         assert await c.state.strong("account/k0").get() == b"3"
 
 
+@pytest.mark.slow
 @in_loop
 async def test_one_that_has_moved_can_write_no_other_keys_with_its_fence(home: Path) -> None:
     states: list[StrongValue] = []

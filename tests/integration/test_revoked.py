@@ -217,6 +217,7 @@ async def _names_seen(network: zmesh.AgentNetwork, names: list[str]) -> None:
         names.append(event.node.node_id)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_who_was_revoked_by_mistake_is_back_once_that_is_undone(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp", "laptop") as mesh:

@@ -110,6 +110,7 @@ async def test_a_witness_that_was_away_is_told_later_and_keeps_its_signatures_be
         assert await node_of(desk).auditor.witness.own_logs_of("lamp")
 
 
+@pytest.mark.slow
 @in_loop
 async def test_an_alarm_can_be_ended_while_the_witness_that_has_raised_it_is_away(tmp_path):
     async with machines(tmp_path, "desk", "lamp") as mesh:

@@ -201,6 +201,7 @@ def test_a_server_answers_a_plain_req_socket_until_it_is_stopped() -> None:
     assert len(dict.fromkeys(tokens)) == 1
 
 
+@pytest.mark.slow
 def test_many_tasks_share_an_asyncio_client() -> None:
     async def main() -> None:
         async def shout(frames: list[bytes], token: int) -> bytes:

@@ -398,6 +398,7 @@ def test_each_task_and_thread_that_shares_a_client_gets_a_change() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_client_that_was_disconnected_catches_up() -> None:
     async def main() -> None:
         near, far = free_endpoint_of_four(), free_endpoint_of_four()

@@ -347,6 +347,7 @@ def _until(subscriber: NumberedSubscriber, is_wanted: Callable[[Item], bool]) ->
     return got
 
 
+@pytest.mark.slow
 def test_all_messages_arrive_after_the_publisher_was_killed_and_restarted() -> None:
     endpoint = free_endpoint()
     with NumberedSubscriber(endpoint, [b"a"], pulse=FAST, from_first=True) as subscriber:

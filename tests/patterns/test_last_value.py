@@ -100,6 +100,7 @@ with LastValueCache([sys.argv[1]], sys.argv[2], heartbeat_s=0.1) as cache:
 """
 
 
+@pytest.mark.slow
 def test_subscribers_go_on_after_the_cache_was_killed() -> None:
     endpoint = free_endpoint()
     with (

@@ -331,6 +331,7 @@ def serving(endpoint: str) -> Iterator[None]:
         worker.close()
 
 
+@pytest.mark.slow
 def test_clients_and_workers_reconnect_after_the_broker_was_killed() -> None:
     endpoint = free_endpoint()
     with serving(endpoint), MajordomoClient(endpoint, timeout_s=0.5, tries=40) as client:

@@ -178,6 +178,7 @@ journal.close()
 """
 
 
+@pytest.mark.slow
 def test_a_file_that_another_process_has_is_not_encrypted_under_it(keystore: Keystore, file: Path) -> None:
     write(file)
     with subprocess.Popen(

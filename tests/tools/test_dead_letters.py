@@ -334,6 +334,7 @@ def test_a_message_is_followed_over_the_mesh_and_at_the_prompt(tmp_path: Path) -
             assert ended.stderr.count(b"\n") == 1
 
 
+@pytest.mark.slow
 def test_a_message_that_a_client_has_sent_is_known_after_it_has_left(tmp_path: Path) -> None:
     with node_here(tmp_path, "--name", "desk"):
         text = run_here("zmesh", "send", "echo", "hello", home=tmp_path).stdout.decode().strip()
