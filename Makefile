@@ -17,7 +17,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help
 help:
 	@echo 'make demo      install into $(VENV) and watch three nodes find each other and talk'
-	@echo 'make test      lint, types and the quick tests (under 5 minutes); changes nothing outside this checkout'
+	@echo 'make test      lint, types and the quick tests (about 5 minutes); changes nothing outside this checkout'
 	@echo 'make test-all  the same, then the slow tests and those with root, servers and a browser (under 15 minutes)'
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see the quick tests catch each'
