@@ -138,7 +138,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/broadcast.py --runs 1 --json perf/results/broadcast.json
 	$(BIN)/python perf/durable.py --json perf/results/durable.json
 	$(BIN)/python perf/routing.py --json perf/results/routing.json
-	$(BIN)/python perf/request_costs.py --json perf/results/request_costs.json
+	$(BIN)/python perf/cliffs.py --json perf/results/cliffs.json
 	$(BIN)/python perf/functions.py --rival none --json perf/results/functions.json
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
 	$(BIN)/python perf/start.py --json perf/results/start.json

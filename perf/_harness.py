@@ -110,6 +110,10 @@ class Channel:
         """``wait`` without holding up the event loop."""
         await asyncio.get_running_loop().run_in_executor(None, self.wait)
 
+    async def order_async(self) -> str:
+        """The next line that the script tells this side; "" when the script ends it."""
+        return await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
+
     async def until_ended(self) -> None:
         """Stay until the script ends this side: the others may still wait for its acknowledgements."""
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
@@ -148,11 +152,11 @@ class Process:
         values: dict[str, Any] = json.loads(line)
         return values
 
-    def tell(self) -> None:
+    def tell(self, order: str = "go") -> None:
         """Let a side that waits go on."""
         assert self._child.stdin is not None
         try:
-            self._child.stdin.write(b"go\n")
+            self._child.stdin.write(f"{order}\n".encode())
         except BrokenPipeError:
             raise SideFailed(f"{self._role} ended early with exit code {self._child.wait()}") from None
 
@@ -334,7 +338,10 @@ UNITS = {
     "cpu_s_per_simulated_minute": "s",
     "cpu_us_per_request": "us",
     "times_the_writes": "x",
+    "cpu_us_sender": "us",
+    "cpu_us_receiver": "us",
     "times_by_id": "x",
+    "times_the_other": "x",
     "times_the_best": "x",
     "took_s": "s",
     "kills": "",

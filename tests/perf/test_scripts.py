@@ -118,8 +118,14 @@ def test_routing(rows_of: Any) -> None:
 
 @pytest.mark.slow
 def test_request_costs(rows_of: Any) -> None:
-    rows = rows_of("request_costs.py", "--scale", 0.001, "--loop", "asyncio")
+    rows = rows_of("request_costs.py", "--scale", 0.001, "--loop", "asyncio", "--row", "capability", "--row", "handler")
     assert any(row["metric"] == "times_by_id" and "capability of 8" in row["variant"] for row in rows)
+
+
+@pytest.mark.slow
+def test_cliffs(rows_of: Any) -> None:
+    rows = rows_of("cliffs.py", "--case", "sends/64", "--scale", 0.001, "--row", "ttl_ms", "--row", "one traced")
+    assert min(row["value"] for row in rows if row["metric"] == "times_by_id") > 0
 
 
 @pytest.mark.slow
