@@ -138,8 +138,8 @@ class Gateway:
     def authenticate(self, connection: HTTPConnection) -> Caller:
         """Identify the sender of a request by its header. Raises ``NotLetIn``."""
         kind, _, token = connection.headers.get("authorization", "").partition(" ")
-        scope = connection.scope
-        door = Door.MCP if scope["path"].removeprefix(scope.get("root_path", "")) == "/mcp" else Door.HTTP
+        path = connection.scope["path"].removeprefix(connection.scope.get("root_path", ""))
+        door = Door.MCP if path == "/mcp" else Door.A2A if path.startswith("/a2a/") else Door.HTTP
         return self.caller(token if kind.lower() == "bearer" else "", door, address_of(connection))
 
 

@@ -68,10 +68,13 @@ class EventResponse(StreamingResponse):
             await self._end()
 
 
-async def streamed(request: Request, events: Events) -> Response:
+async def streamed(
+    request: Request, events: Events, written: Callable[[Events], AsyncGenerator[bytes]] | None = None
+) -> Response:
     """Send events until they end, the caller disconnects, or it loses a right that the request has checked.
 
-    Errors of ``events`` within the first second are raised; later ones are sent as an event ``error``.
+    Errors of ``events`` within the first second are raised; later ones are sent as an event ``error``. A protocol
+    with events of its own passes ``written``, which also gets ``end``, ``error``, and comments without a name.
     """
     source = _Source(events)
     try:
@@ -81,7 +84,7 @@ async def streamed(request: Request, events: Events) -> Response:
     except BaseException:
         await source.end()
         raise
-    return EventResponse(_in_events(_followed(request, source)), source.end)
+    return EventResponse((written or _in_events)(_followed(request, source)), source.end)
 
 
 async def streamed_lines(request: Request, events: Events) -> Response:

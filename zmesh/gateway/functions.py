@@ -211,17 +211,17 @@ async def values_of(
             on_progress=on_progress,
         ) as items:
             async for item in items:
-                yield _in_one_line(item)
+                yield in_one_line(item)
         return
     options: RequestOptions = {"idempotent": idempotent}
     if on_progress is not None:
         options["on_progress"] = on_progress
     if idle_timeout_s is not None:
         options["idle_timeout_s"] = idle_timeout_s
-    yield _in_one_line((await agent.request(to, arguments, timeout_s=timeout_s, **options)).payload)
+    yield in_one_line((await agent.request(to, arguments, timeout_s=timeout_s, **options)).payload)
 
 
-def _in_one_line(payload: bytes) -> msgspec.Raw:
+def in_one_line(payload: bytes) -> msgspec.Raw:
     """Any agent can say that it is a function. Its bytes must not become fields or lines of the gateway's answer."""
     try:
         return msgspec.Raw(msgspec.json.format(payload.decode(), indent=-1))

@@ -1,4 +1,4 @@
-"""The one check for outsiders, at every door: HTTP, WebSocket, MCP and the commands of ``zmesh``.
+"""The one check for outsiders, at every door: HTTP, WebSocket, MCP, A2A and the commands of ``zmesh``.
 
 A door carries out each request inside ``with Permit(rights)``, and the code of the request calls ``rights.check``
 before it acts. The permit remembers these checks, makes them again when the policy or the token changes, and interrupts
@@ -49,6 +49,7 @@ class Door(enum.StrEnum):
     HTTP = "http"
     WEBSOCKET = "websocket"
     MCP = "mcp"
+    A2A = "a2a"
     COMMAND = "command"
 
 
