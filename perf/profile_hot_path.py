@@ -31,6 +31,7 @@ from zmesh.messaging.mailbox import DEFAULT_LIMIT, Batch, Mailbox, MailboxLimits
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
 from zmesh.messaging.tracing import Tracing
 from zmesh.model import AgentMessage, Overflow, now_ms
+from zmesh.process.alarms import Alarms
 from zmesh.process.loop import LoopThread
 from zmesh.statistics import Counters
 from zmesh.wire.data import Frame, Kind, NodeNote, Run, decode_frame, encode
@@ -123,7 +124,7 @@ class Bench:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.outbox = DeafOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")
         self.starter = EagerStarter(loop)
-        handlers = RunningHandlers(self.starter, {}, monotonic)
+        handlers = RunningHandlers(self.starter, {}, monotonic, Alarms(asyncio.get_running_loop(), monotonic, print))
         statistics = Counters()
         losses = Losses("me", statistics, lambda: 0)
         terms = MailboxLimits(DEFAULT_LIMIT, Overflow.BLOCK, ParkedBytes(4 * 1024 * 1024), ParkedBytes(4 * 1024 * 1024))

@@ -35,6 +35,7 @@ from zmesh.monitoring.inventory import MeshInventory
 from zmesh.monitoring.progress import ProgressWatch
 from zmesh.monitoring.reach import ReachCheck
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
+from zmesh.process.alarms import PULSE_S
 from zmesh.process.logs import escape_logs
 from zmesh.process.loop import LoopThread
 from zmesh.process.tasks import Tasks
@@ -82,7 +83,7 @@ class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
     is_there: bool  # it is running, and this node receives its heartbeats
 
 
-DISK_CHECK_S: Final = 5.0
+DISK_CHECK_PULSES: Final = 5
 DRAIN_TIMEOUT_S: Final = 5.0
 SETTLING_HEARTBEATS: Final = 2  # the first heartbeat after a change may be lost with its connection
 MAX_INVITATION_ADDRESSES: Final = 16
@@ -251,6 +252,7 @@ class Node:
             access=self.access,
             sealer=self.sealer,
             least_wait_s=self.config.effective_timings.least_wait_s,
+            pulse_s=max(PULSE_S, self.config.effective_timings.heartbeat_interval_s),
         )
 
     def _wall_ms(self) -> int:
@@ -508,7 +510,7 @@ class Node:
         )
         self.record = replace(self.record, tells_rulings=True)
         self.registry._add_self(self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint)
-        self._planes.start_control(self.record)
+        self._planes.start_control(self.record, self.plane.runtime.alarms)
         self.plane.start()
         self.auditor.start()
         self.messenger.groups.start()
@@ -563,7 +565,7 @@ class Node:
                 self._incidents.begin(IncidentKind.DISK_FULL, source=home, reason=reason)
             else:
                 self._incidents.end(IncidentKind.DISK_FULL, source=home)
-            await asyncio.sleep(DISK_CHECK_S)
+            await self.plane.runtime.alarms.pulses(DISK_CHECK_PULSES)
 
     def _given(self) -> tuple[str, ...]:
         """The addresses of other nodes that the user or a join string has given."""

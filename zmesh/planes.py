@@ -16,6 +16,7 @@ from zmesh.core.membership.messages import AuthorityPart, NodeRecord, RecordChan
 from zmesh.discovery.addresses import Announcement
 from zmesh.incidents import Incident, IncidentLog
 from zmesh.interfaces import Carrier, ControlNotice, Loads, Seal
+from zmesh.process.alarms import Alarms
 from zmesh.security import Authority, Identity, RunningNode, StateFiles
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
@@ -264,8 +265,8 @@ class OpenPlanes(Protocol):
     ) -> Search:
         """Search at these addresses, and in the configured ways. ``nearby`` is called for nodes of other meshes."""
 
-    def start_control(self, record: NodeRecord) -> None:
-        """Start the control plane, which announces ``record``."""
+    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
+        """Start the control plane, which announces ``record``. By ``alarms`` it sees whether the loop is blocked."""
 
     async def stop_control(self) -> None:
         """Say goodbye to the mesh, and stop the control plane."""

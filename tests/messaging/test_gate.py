@@ -91,7 +91,7 @@ class Bench:
     async def reviewed(self) -> None:
         """Let the gate look at what waits. It does so at no other time."""
         seen = asyncio.Event()
-        self.runtime.call_each_tick(lambda now: seen.set())
+        self.runtime.alarms.add(lambda now: seen.set() or now)
         self.runtime.start()
         await seen.wait()
         await self.runtime.close()

@@ -39,6 +39,7 @@ from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, SharedPlaneState
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage, VoterMemory
+from zmesh.process.alarms import Alarms
 from zmesh.process.forks import is_worker, listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
 from zmesh.process.memory import keep_freed_memory
@@ -106,9 +107,6 @@ class ZmqPlanes:
         return OpenZmqPlanes(config, credentials, notify)
 
 
-TURN_S: Final = 0.5  # the control thread checks once a second
-
-
 class OpenZmqPlanes:
     """Implements ``OpenPlanes`` with ZeroMQ."""
 
@@ -123,7 +121,6 @@ class OpenZmqPlanes:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, int(self._context.get(zmq.SOCKET_LIMIT))))
         self._plane_state = SharedPlaneState()
-        self._turn_timer: asyncio.TimerHandle | None = None
         identity = credentials.identity
         self._rulings = credentials.open_rulings()
         self._verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
@@ -257,17 +254,15 @@ class OpenZmqPlanes:
     def incident_counts(self) -> Mapping[str, int]:
         return Counter(self.control.statistics().incidents) + Counter(self._carrier_incidents.counts())
 
-    def start_control(self, record: NodeRecord) -> None:
-        self._count_turns()
+    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
+        def count_turn(now: float) -> float:
+            self._plane_state.loop_turns += 1
+            return alarms.next_pulse(now)
+
+        alarms.add(count_turn)
         self.control.start(self._bound, record)
 
-    def _count_turns(self) -> None:
-        self._plane_state.loop_turns += 1
-        self._turn_timer = asyncio.get_running_loop().call_later(TURN_S, self._count_turns)
-
     async def stop_control(self) -> None:
-        if self._turn_timer is not None:
-            self._turn_timer.cancel()
         await in_thread(self.control.stop, goodbye=True)
 
     async def close(self) -> None:

@@ -104,8 +104,8 @@ class Coordinator:
         # by node: the timer that gives up or forgets an absent node
         self._removals: dict[str, asyncio.TimerHandle] = {}
         self._unreached: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
-        self._review_at = plane.runtime.clock()
-        plane.runtime.call_each_tick(self._review)
+        self._alarms = plane.runtime.alarms
+        self._alarms.add(self._review, REVIEW_INTERVAL_S)
 
     def notify(self, notice: ControlNotice) -> None:
         """Handle a notice on the loop, in the order of the calls. Safe from any thread."""
@@ -124,6 +124,7 @@ class Coordinator:
     def _take(self, notice: ControlNotice) -> None:
         if self._is_closed:
             return
+        self._alarms.stir()
         self._note(notice)
         if isinstance(notice, PeerNotice):
             self._take_peer(notice)
@@ -210,11 +211,8 @@ class Coordinator:
         else:
             self._give_up(node_id, f"node {node_id} has left the mesh")
 
-    def _review(self, now: float) -> None:
+    def _review(self, now: float) -> float:
         """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``."""
-        if now < self._review_at:
-            return
-        self._review_at = now + REVIEW_INTERVAL_S
         before, self._unreached = self._unreached, {}
         for link in self._links.awake():
             node_id = link.node_id
@@ -228,6 +226,7 @@ class Coordinator:
                 self._links.close(node_id, reason)
                 if node_id in self._registry.names() and self._registry.is_alive(node_id):
                     self._links.renew(node_id)
+        return now if self._unreached else inf
 
     def _give_up(self, node_id: str, reason: str) -> None:
         self._close_link(node_id, reason)
@@ -515,19 +514,20 @@ class Maintenance:
         done: asyncio.Future[None] = loop.create_future()
         sent: dict[Link, int] = {}  # by link: the number up to which the peer must acknowledge records
 
-        def look(_: float) -> None:
+        def look(now: float) -> float:
             left = self.unfinished()
             if loop.time() < settled or left.handlers or left.queued or left.work:
                 sent.clear()
-                return
+                return now
             if not sent:  # only now: shared state keeps sending, so there would always be unacknowledged records
                 sent.update((link, link.next_record) for link in self._links.all())
             is_there = all(link.sending.acked >= number or not link.is_reachable for link, number in sent.items())
             if is_there and not done.done():
                 done.set_result(None)
+            return now
 
         # This is polled, because an event for the end of the last handler would slow down the hot path.
-        self._runtime.call_each_tick(look)
+        self._runtime.alarms.add(look)
         self._draining[done] = None
         try:
             async with asyncio.timeout(timeout_s):
@@ -535,7 +535,7 @@ class Maintenance:
         except TimeoutError:
             return self.unfinished()
         finally:
-            self._runtime.stop_calling(look)
+            self._runtime.alarms.remove(look)
             self._draining.pop(done, None)
         return Unfinished(handlers=0, queued=0, unacknowledged=0)
 

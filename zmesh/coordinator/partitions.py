@@ -7,6 +7,7 @@ partition is recognised by nodes that fall silent *together*: those of two machi
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -107,9 +108,9 @@ class Partitions:
         self._runtime, self._registry, self._has_majority = runtime, registry, has_majority
         self._detector = PartitionDetector()
         self._changes: EventStream[MeshStatus] = EventStream()
-        self._review_at = self._healed_at = 0.0
+        self._healed_at = 0.0
         self.status = MeshStatus()
-        runtime.call_each_tick(self._review)
+        runtime.alarms.add(self._review, REVIEW_S)
 
     def watch(self) -> AsyncIterator[MeshStatus]:
         """Yield the status now, and then each new one."""
@@ -128,10 +129,7 @@ class Partitions:
         elif event.kind is not MemberEventKind.SUSPECTED:
             self._detector.is_known(now, record.node_id)
 
-    def _review(self, now: float) -> None:
-        if now < self._review_at:
-            return
-        self._review_at = now + REVIEW_S
+    def _review(self, now: float) -> float:
         for node_id in [name for name in self._detector.silent if not self._registry.incarnation_of(name)]:
             self._detector.is_known(now, node_id)  # the registry has forgotten it, so the mesh goes on without it
         self._detector.review(now, self._sees_other_machines)
@@ -146,6 +144,7 @@ class Partitions:
                 since_ms = self._runtime.wall_ms()
             self.status = MeshStatus(missing=missing, since_ms=since_ms, has_majority=has_majority)
             self._changes.emit(self.status)
+        return now if self._detector.silent or has_majority is False else inf
 
     def _sees_other_machines(self) -> bool:
         up = [record for record in self._registry.records_up() if not record.client]
@@ -154,5 +153,5 @@ class Partitions:
 
     def close(self) -> None:
         """End all watches, because the node leaves."""
-        self._runtime.stop_calling(self._review)
+        self._runtime.alarms.remove(self._review)
         self._changes.close()

@@ -15,6 +15,7 @@ from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.message_reports import MessageReports
 from zmesh.messaging.requests import Requests
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.process.alarms import PULSE_S
 from zmesh.security.access import AccessControl
 from zmesh.security.sealing import Sealer
 
@@ -38,6 +39,7 @@ class DataPlane:
         access: AccessControl | None = None,
         sealer: Sealer | None = None,
         least_wait_s: float = 0.0,
+        pulse_s: float = PULSE_S,
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
         self.runtime = NodeRuntime(
@@ -51,6 +53,7 @@ class DataPlane:
             access,
             sealer,
             least_wait_s,
+            pulse_s,
         )
         self.mailboxes = Mailboxes(self.runtime)
         self.requests = Requests(loop, self.runtime.statistics, self.runtime.clock)
@@ -62,7 +65,8 @@ class DataPlane:
         self.message_reports = MessageReports(self.runtime, self.dispatcher, self.links, self.local)
         self._inbound = carrier.new_inbound(self.links)
         for look in (self.requests.expire, self.mailboxes.handlers.handle_timeout, self.links.tick):
-            self.runtime.call_each_tick(look)
+            self.runtime.alarms.add(look)
+        self.runtime.alarms.on_ring.append(self.requests.note_delay)
 
     def start(self) -> None:
         self._inbound.start()

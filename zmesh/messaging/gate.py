@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Final, NamedTuple
 
 from zmesh.core.life import LossCause
@@ -51,7 +52,7 @@ class MessageGate:
         self._undeliverable = undeliverable
         self._deliver = deliver
         self._waiting: dict[tuple[str, int, int], deque[_WaitingRun]] = {}
-        runtime.call_each_tick(self._review)
+        runtime.alarms.add(self._review)
 
     def check(self, outbox: Outbox, run: Run, first: int, timestamp: int, share: int, creditor: Creditor) -> int | None:
         """Check a run. Returns None if it is admitted, else how many of its records hold credit: all or none."""
@@ -102,7 +103,7 @@ class MessageGate:
         text = self._access.explain_message(outbox.origin.node_id, run.from_agent, run.to_agent, group)
         self._undeliverable.refuse(outbox, run, first, LossCause.REFUSED, REFUSED, text)
 
-    def _review(self, now: float) -> None:
+    def _review(self, now: float) -> float:
         """Admit or refuse the runs whose sender is known by now, and refuse those that have waited too long."""
         for key, waiting in list(self._waiting.items()):
             while waiting:
@@ -123,6 +124,7 @@ class MessageGate:
                     tell()
             if not waiting:
                 del self._waiting[key]
+        return now if self._waiting else inf
 
 
 def _group_of(queued: bytes) -> str:

@@ -1,18 +1,20 @@
 """Finds the nodes that are late with their acknowledgements, long before the membership suspects them.
 
-``LateLinks`` looks at the links in each tick, so sending and receiving cost nothing more. ``AckTimer`` in
-``core/routing.py`` decides what is late.
+``LateLinks`` looks at the links in each tick while something is open, so sending and receiving cost nothing more.
+``AckTimer`` in ``core/routing.py`` decides what is late.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from zmesh.core.routing import LEAST_LATE_S, AckTimer
 from zmesh.messaging.link import Link, LinkTable
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.runtime import TICK_S, NodeRuntime
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.process.alarms import TICK_S
 
 LONGEST_STEP_S: Final = 2 * TICK_S  # if this node has stood still, acknowledgements may wait unread in its sockets
 PATIENT_SHARE: Final = 30  # of ``least_wait_s``: machines that are known to stall get a second
@@ -29,7 +31,7 @@ class LateLinks:
         self._links = links
         self._least_s = max(LEAST_LATE_S, runtime.least_wait_s / PATIENT_SHARE)
         self._timers: dict[Outbox, AckTimer] = {}
-        self._looked_at = self._watched_at = runtime.clock()
+        self._looked_at, self._watched_at = inf, runtime.clock()  # inf while nothing is open
 
     def is_late(self, outbox: Outbox, number: int) -> bool:
         """Whether the node that was sent the request with this number is late enough to ask another one."""
@@ -37,9 +39,10 @@ class LateLinks:
         patience = WORK_PATIENCE if outbox.is_acknowledged(number) else 1
         return timer is not None and timer.waited_s >= patience * timer.late_after_s
 
-    def look(self, now: float) -> None:
-        """Call this in each tick."""
-        step_s, self._looked_at = min(now - self._looked_at, LONGEST_STEP_S), now
+    def look(self, now: float) -> float:
+        """Returns when to call this again."""
+        step_s = TICK_S if self._looked_at == inf else min(now - self._looked_at, LONGEST_STEP_S)
+        self._looked_at = now
         before, self._timers, nodes = self._timers, {}, dict[str, None]()
         for link in self._links.awake():
             timer = self._timers[link] = before.get(link) or AckTimer(self._least_s)
@@ -54,9 +57,17 @@ class LateLinks:
             self._watched_at = now
             for watcher in list(self.watchers):
                 watcher()
+        if any(link.sending.held or _owes_answers(link) for link in self._links.awake()):
+            return now
+        self._looked_at = inf
+        return inf
+
+
+def _owes_answers(link: Link) -> bool:
+    return bool(link.requests or link.waiting_senders or link.full_mailboxes)
 
 
 def _ask_for_a_sign(link: Link) -> None:
     """Give a node that owes answers something to acknowledge: it may have stopped after it got the requests."""
-    if link.closed is None and (link.requests or link.waiting_senders or link.full_mailboxes):
+    if link.closed is None and _owes_answers(link):
         link.ask_after(0)  # no record has this number

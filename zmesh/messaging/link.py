@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -42,6 +43,7 @@ from zmesh.messaging.losses import messages_among
 from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, PriorityLock, Route, WaitingSender
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessagePriority
+from zmesh.process.alarms import earliest
 from zmesh.wire.data import (
     FLAG_ACK_NOW,
     FLAG_PROBE,
@@ -81,6 +83,7 @@ class Link(Outbox):
     __slots__ = (
         "_ack_wanted",
         "_address",
+        "_alarms",
         "_chunk_lock",
         "_clock",
         "_dispatcher",
@@ -117,7 +120,7 @@ class Link(Outbox):
             runtime.loop, INITIAL_CREDIT_BYTES, Origin(node_id, ""), f"{runtime.node_id}:{session:x}:{node_id}:"
         )
         self._table = table
-        self._runtime = runtime
+        self._runtime, self._alarms = runtime, runtime.alarms
         self._dispatcher = table.dispatcher
         self._clock, self._wall_ns = runtime.clock, runtime.wall_ns
         self.node_id = node_id
@@ -164,6 +167,8 @@ class Link(Outbox):
 
     def _commit(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
         """Send a frame of ``count`` new records, then number it and hold it until it is acknowledged."""
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
         self._last_used = now = self._clock()
         sending = self.sending
         is_sent = False
@@ -464,14 +469,15 @@ class Link(Outbox):
         self._send_bare(0)
         return True
 
-    def handle_timeout(self, now: float) -> bool:
-        """Called every few milliseconds while the link has something to do. Returns whether it still has."""
+    def handle_timeout(self, now: float) -> float:
+        """Probe the peer, or close an idle connection. Returns when to call this again; never, if the link sleeps."""
         if self.sending.handle_timeout(now):
             self._send_probe()
         if self.transport.is_open and self.is_idle() and now - self._last_used > self._table.idle_link_s:
             self.transport.close()
             self._has_been_connected = False  # the next connection replaces none that was lost
-        return self.transport.is_open or not self.is_idle() or self.sending.next_deadline() is not None
+        is_awake = self.transport.is_open or not self.is_idle()
+        return earliest(self.sending.next_deadline(), self._last_used + self._table.idle_link_s if is_awake else None)
 
     def is_idle(self) -> bool:
         """Whether nothing waits to be sent or to be acknowledged."""
@@ -578,6 +584,7 @@ class Link(Outbox):
                 self._runtime.cannot_connect(self.node_id, error)
 
     def connected(self) -> None:
+        self._alarms.stir()
         for effect in self.sending.connected(self._clock()):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
@@ -750,7 +757,7 @@ class LinkTable:
         peer_disconnected: Callable[[str], None],
     ) -> None:
         """``find`` asks for the address of a node, which arrives through ``set_peer``."""
-        self.runtime = runtime
+        self.runtime, self._alarms = runtime, runtime.alarms
         self.dispatcher = dispatcher
         self.statistics = runtime.statistics
         self.idle_link_s = idle_link_s
@@ -838,12 +845,13 @@ class LinkTable:
         if link is not None:
             link.reconnect()
 
-    def find_address(self, node_id: str) -> None:
-        """Ask for the address of a node. Repeated calls ask less and less often."""
-        self._finder.want(node_id)
+    def find_address(self, node_id: str) -> float:
+        """Ask for the address of a node. Repeated calls ask less and less often: returns when the next one does."""
+        return self._finder.want(node_id)
 
     def link_disconnected(self, node_id: str) -> None:
         """Report that the connection to a node was lost, which is a hint for the membership."""
+        self._alarms.stir()
         self._peer_disconnected(node_id)
         for callback in self.on_disconnected:
             callback(node_id)
@@ -852,6 +860,8 @@ class LinkTable:
 
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> None:
         """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``."""
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
         frame = decode_frame(data)
         size = len(data) if attachment is None else len(data) + len(attachment)
         statistics = self.statistics
@@ -940,6 +950,7 @@ class LinkTable:
     def wake(self, link: Link) -> None:
         """Include a link in ``tick``: it has something to send and no connection, or waits for something."""
         self._awake[link] = None
+        self._alarms.stir()
         if link.node_id not in self._addresses:
             self._finder.want(link.node_id)
 
@@ -947,13 +958,17 @@ class LinkTable:
         """The links that are connected, or have something to do."""
         return list(self._awake)
 
-    def tick(self, now: float) -> None:
-        """Called every few milliseconds. Links without traffic cost nothing."""
+    def tick(self, now: float) -> float:
+        """Returns when to call this again. Links that sleep cost nothing."""
+        first = inf
         for link in self.awake():
-            if link.closed is not None or not link.handle_timeout(now):
+            due = link.handle_timeout(now) if link.closed is None else inf
+            if due == inf:
                 self._awake.pop(link, None)
             elif link.node_id not in self._addresses:
-                self._finder.want(link.node_id)
+                due = min(due, self._finder.want(link.node_id))
+            first = min(first, due)
+        return first
 
     # -- the end -------------------------------------------------------------------------------------------------------
 
@@ -961,6 +976,7 @@ class LinkTable:
         """Close the link to a peer, and report what the peer has not acknowledged."""
         link = self.by_node.pop(node_id, None)
         if link is not None:
+            self._alarms.stir()
             self._awake.pop(link, None)
             self._inbound[node_id] = link.inbound  # so that nothing is delivered twice if the peer returns
             link.close(PeerLost(reason))
@@ -1020,18 +1036,15 @@ class AddressFinder:
         self._clock = clock
         self._asked: dict[str, _AddressSearch] = {}
 
-    def want(self, node_id: str) -> None:
-        """Ask for the address of a node, unless that was done recently."""
+    def want(self, node_id: str) -> float:
+        """Ask for the address of a node, unless that was done recently. Returns when it would ask again."""
         now = self._clock()
-        search = self._asked.get(node_id)
-        if search is None:
-            self._asked[node_id] = _AddressSearch(now + ASK_AGAIN.first_s, ASK_AGAIN.first_s)
-        elif now < search.again_at:
-            return
-        else:
+        search = self._asked.setdefault(node_id, _AddressSearch(now, 0.0))
+        if now >= search.again_at:
             search.wait_s = ASK_AGAIN.longer(search.wait_s)
             search.again_at = now + search.wait_s
-        self._find(node_id)
+            self._find(node_id)
+        return search.again_at
 
     def forget(self, node_id: str) -> None:
         """Let the next ``want`` ask at once: the address is known now, or the node has restarted."""

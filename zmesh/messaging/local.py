@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import suppress
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -55,7 +56,7 @@ class LocalOutbox(Outbox):
         self._accounts: dict[int, _Account] = {}  # of the agents that hold credit
         self._waiting_for: Counter[int | None] = Counter()  # senders, by the agent that they send to
         self._receipts = AckWaiters(runtime.loop)
-        runtime.call_each_tick(self._let_pass)
+        runtime.alarms.add(self._look)
 
     def flush_soonest(self) -> None:
         """Deliver in the next turn of the loop: a handler must not run inside its sender's call."""
@@ -72,6 +73,8 @@ class LocalOutbox(Outbox):
 
     def _dispatch(self) -> None:
         self._flush_scheduled = False
+        if not self._runtime.alarms.is_stirred:
+            self._runtime.alarms.stir()
         runs = self.take_runs()
         number, timestamp = self._dispatched, self._runtime.wall_ms()
         # Set before any handler runs, because a handler may send: its records are numbered behind these.
@@ -97,7 +100,11 @@ class LocalOutbox(Outbox):
         account = None if agent_id is None else self._accounts.get(agent_id)
         return agent_id is not None and (account is None or account.size < MODEST_BYTES)
 
-    def _let_pass(self, _now: float = 0.0) -> None:
+    def _look(self, now: float) -> float:
+        self._let_pass()
+        return now if self._waiting_for else inf
+
+    def _let_pass(self) -> None:
         """Wake a frame's worth of senders whose agents hold little, while others hold the window."""
         if self._base > 0 or not self._waiters:
             return
@@ -156,6 +163,7 @@ class LocalOutbox(Outbox):
 
     async def _wait_in_line(self, size: int, priority: int, mailbox: int | None) -> None:
         self._waiting_for[mailbox] += 1
+        self._runtime.alarms.stir()
         try:
             await super().wait_for_room(size, priority, mailbox)
         finally:

@@ -48,6 +48,7 @@ from zmesh.messaging.requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AG
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import Tracing
 from zmesh.model import AgentMessage, Overflow
+from zmesh.process.alarms import Alarms
 from zmesh.security.access import explain_refusal, explain_refused_message
 from zmesh.security.policy.rules import Act
 from zmesh.statistics import Counters
@@ -85,7 +86,7 @@ class Mailbox:
         self.takes_views = takes_views  # of large payloads, in place of copies
         self._handler = handler
         self._handlers = handlers
-        self._starter = handlers.starter
+        self._starter, self._alarms = handlers.starter, handlers.alarms
         self._statistics = statistics
         self._watched = losses.watched
         self._concurrency = concurrency
@@ -140,6 +141,8 @@ class Mailbox:
 
     def deliver(self, batch: Batch) -> int:
         """Accept a batch. Returns how many of its messages still hold credit, which is released later, one by one."""
+        if not self._alarms.is_stirred:
+            self._alarms.stir()
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
         if self._handler is None or self.backlog or self._is_busy:
@@ -1016,8 +1019,10 @@ class RunningHandlers:
     remembers that.
     """
 
-    def __init__(self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float]) -> None:
-        self.starter = starter
+    def __init__(
+        self, starter: EagerStarter, mailboxes: dict[int, Mailbox], clock: Callable[[], float], alarms: Alarms
+    ) -> None:
+        self.starter, self.alarms = starter, alarms
         self.clock = clock
         self._mailboxes = mailboxes
         self._works: dict[tuple[Origin | None, int], RunningHandler] = {}
@@ -1032,6 +1037,7 @@ class RunningHandlers:
             self.watch(work)
         if message._deadline is not None and message._deadline < self._earliest_deadline:
             self._earliest_deadline = message._deadline
+            self.alarms.stir()
 
     def ended(self, message: ReceivedMessage) -> RunningHandler | None:
         """Remove the handler of a message, which has returned."""
@@ -1130,15 +1136,17 @@ class RunningHandlers:
         response_options.progress_at = self.clock() + response_options.interval_s
         self.watched[work.message._origin, work.message._number] = work
         self._earliest_progress = min(self._earliest_progress, response_options.progress_at)
+        self.alarms.stir()
 
-    def handle_timeout(self, now: float) -> None:
-        """Cancel the handlers whose deadline has passed, and send the signs of work that are due."""
+    def handle_timeout(self, now: float) -> float:
+        """Cancel the handlers whose deadline has passed, and send signs of work. Returns when the next is due."""
         if now > self._earliest_deadline:
             self._stop_late(now)
         if now >= self._earliest_progress:
             self._earliest_progress = inf
             for work in self.watched.values():
                 self._send_progress_if_due(work, now)
+        return min(self._earliest_deadline, self._earliest_progress)
 
     def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
         response_options, outbox = work.message._response_options, work.answers_to
@@ -1189,21 +1197,22 @@ class Mailboxes(dict[int, Mailbox]):
         super().__init__()
         self._runtime = runtime
         self.parked_bytes, self.in_hand = ParkedBytes(runtime.window_bytes), ParkedBytes(runtime.window_bytes)
-        self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock)
+        self.handlers = RunningHandlers(EagerStarter(runtime.loop), self, runtime.clock, runtime.alarms)
         # after a change of the policy, while the records of some senders are missing
         self._judge_at = self._judge_until = inf
         self._undecided: dict[tuple[str, int], None] | None = None  # by node and agent; None for all
         self._review_at = 0.0
         self._stuck: dict[int, None] = {}  # agents
-        runtime.call_each_tick(self._judge_again)
-        runtime.call_each_tick(self._review)
+        runtime.alarms.add(self._judge_again)
+        runtime.alarms.add(self._review)
 
-    def _review(self, now: float) -> None:
+    def _review(self, now: float) -> float:
         if now < self._review_at:
-            return
+            return self._review_at
         self._review_at = now + REVIEW_S + len(self) * 1e-4  # 10,000 mailboxes take some milliseconds
         incidents, before, self._stuck = self._runtime.incidents, self._stuck, {}
-        for agent_id, mailbox in list(self.items()):
+        behind = [(agent_id, mailbox) for agent_id, mailbox in self.items() if mailbox.backlog]
+        for agent_id, mailbox in behind:
             if mailbox.backlog and (waited_s := mailbox.review(now)) >= STUCK_S:
                 self._stuck[agent_id] = None
                 reason = (
@@ -1214,6 +1223,7 @@ class Mailboxes(dict[int, Mailbox]):
         for agent_id in before:
             if agent_id not in self._stuck:
                 incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
+        return self._review_at if behind else inf
 
     def open(
         self,
@@ -1226,6 +1236,7 @@ class Mailboxes(dict[int, Mailbox]):
         takes_views: bool = False,
     ) -> Mailbox:
         runtime = self._runtime
+        runtime.alarms.stir()
         mailbox = self[agent_id] = Mailbox(
             agent_id,
             handler,
@@ -1251,16 +1262,17 @@ class Mailboxes(dict[int, Mailbox]):
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
         now = self._runtime.clock()
         self._judge_at, self._judge_until = now, now + self._runtime.patient(UNKNOWN_S)
+        self._runtime.alarms.stir()
         self._undecided = None
         self._judge_again(now)
 
-    def _judge_again(self, now: float) -> None:
+    def _judge_again(self, now: float) -> float:
         """Apply a new policy, and apply it again to senders whose records are missing, for ``UNKNOWN_S``.
 
         A sender that is still unknown then loses its streams. Its messages stay, since its agent may just have ended.
         """
         if now < self._judge_at:
-            return
+            return self._judge_at
         access, is_last = self._runtime.access, now >= self._judge_until
         open_before, undecided = self._undecided, dict[tuple[str, int], None]()
         self._judge_at, self._undecided = inf, undecided
@@ -1281,3 +1293,4 @@ class Mailboxes(dict[int, Mailbox]):
         self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
         for mailbox in self.values():
             mailbox.refuse(is_allowed)
+        return self._judge_at

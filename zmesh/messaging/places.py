@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from itertools import count
+from math import inf
 from typing import Final, NamedTuple
 
 from zmesh.messaging.data_plane import DataPlane
@@ -81,17 +82,18 @@ class Places:
             self._wants[caller] = _Want((-note.priority, number), min(note.turns, self._limit), outbox, turn)
         self._hand_out()
 
-    def expire(self, now: float) -> None:
-        """Free the places whose calls have not come. Their callers must ask again."""
+    def expire(self, now: float) -> float:
+        """Free the places whose calls have not come: their callers must ask again. Returns when the next is due."""
         for caller in [caller for caller, kept in self._kept.items() if kept[0] <= now]:
             self._free += len(self._kept.pop(caller))
             self._wants.pop(caller, None)
             self._hand_out()
+        return min((kept[0] for kept in self._kept.values()), default=inf)
 
     def close(self) -> None:
         """Give no more turns. Calls that are here still get their places."""
         self._wants.clear()
-        self.expire(float("inf"))
+        self.expire(inf)
 
     def _claim(self, caller: Caller) -> bool:
         kept = self._kept.get(caller)
@@ -135,7 +137,7 @@ class PlacesByAgent:
         self._runtime = plane.runtime
         self._places: dict[int, Places] = {}
         plane.dispatcher.register_note(WantTurns, self._take_note)
-        plane.runtime.call_each_tick(self._expire)
+        plane.runtime.alarms.add(self._expire)
 
     def add(self, agent_id: int, places: Places) -> None:
         """The agent's metadata must have ``CONCURRENCY_KEY``."""
@@ -154,6 +156,5 @@ class PlacesByAgent:
         elif note.turns:  # no place is kept: the call comes, and gets its refusal
             outbox.tell(TurnNote(note.agent, note.from_agent))
 
-    def _expire(self, now: float) -> None:
-        for places in self._places.values():
-            places.expire(now)
+    def _expire(self, now: float) -> float:
+        return min((places.expire(now) for places in self._places.values()), default=inf)

@@ -62,7 +62,8 @@ FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
 CANCEL: Final = Kind.CANCEL
 ITEM: Final = Kind.ITEM
 WATCH: Final = Kind.WATCH
-STALL_S: Final = 0.5  # between two looks at the deadlines
+STALL_S: Final = 0.5  # a loop that is late by more has stood still
+STALL_LOOK_S: Final = 0.1  # between two looks while silence is timed, so that the length of a stall is known
 WORDS_IN_SILENCE: Final = 4  # signs of work that a handler's node sends within ``idle_timeout_s``: some may be late
 T = TypeVar("T")
 OnProgress = Callable[[Progress], object]
@@ -78,7 +79,6 @@ class Requests:
         self.clock = clock
         self.create_future = loop.create_future
         self._stall = -inf, 0.0  # when this process last stood still: the end, and the seconds
-        self._looked_at = inf
         self._statistics = statistics
         self._outboxes: dict[Outbox, None] = {}  # those with a finite ``earliest_deadline``
         self._followed: dict[OpenRequest, FollowedRequest] = {}
@@ -166,13 +166,17 @@ class Requests:
             if not future.done():
                 future.set_exception(type(error)(*error.args))
 
-    def expire(self, now: float) -> None:
-        """End the requests whose deadline has passed. Call this often."""
-        if now - self._looked_at > STALL_S:
-            self._stall = now, now - self._looked_at
-        self._looked_at = now
+    def note_delay(self, now: float, late_s: float) -> None:
+        """Note how late the loop has run a timer."""
+        if late_s > STALL_S:
+            self._stall = now, late_s
+
+    def expire(self, now: float) -> float:
+        """End the requests whose deadline has passed. Returns when to call this again."""
         for outbox in [outbox for outbox in self._outboxes if outbox.earliest_deadline <= now]:
             self._expire(outbox, now)
+        due = min((outbox.earliest_deadline for outbox in self._outboxes), default=inf)
+        return min(due, now + STALL_LOOK_S) if self._followed else due
 
     def _expire(self, outbox: Outbox, now: float) -> None:
         outbox.end_run()

@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from heapq import nlargest
+from math import inf
 from random import Random
 from typing import Final, Protocol
 
@@ -106,11 +107,17 @@ class Router:
         self._sending: dict[Destination, None] = {}  # with messages not known to be acknowledged
         self._broken: dict[Destination, None] = {}  # whose breaker is not closed
         self.late = LateLinks(runtime, links)
-        runtime.call_each_tick(self._look)
+        self.on_first_choice: list[Callable[[float], object]] = []  # since the alarms rang: loads may be out of date
+        self._alarms = runtime.alarms
+        runtime.alarms.add(self._look)
 
-    def _look(self, now: float) -> None:
-        if self._destinations or self.late.nodes:
-            self.late.look(now)
+    def _look(self, now: float) -> float:
+        return self.late.look(now) if self._destinations or self.late.nodes else inf
+
+    def _wake(self) -> None:
+        self._alarms.stir()
+        for callback in self.on_first_choice:
+            callback(self.clock())
 
     # -- choosing ----------------------------------------------------------------------------------------------------
 
@@ -134,6 +141,8 @@ class Router:
             candidates = self._punctual(pool, candidates)
             if choice == Choice.STICKY and any(tried.node_id in self.late.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
+        if not self._alarms.is_stirred:
+            self._wake()
         if self._sending and choice in LOAD_AWARE:
             self.settle()
         is_usual = capability.key == "" and capability.choice in UNKEYED
@@ -167,6 +176,8 @@ class Router:
         self, queue: tuple[str, str], from_agent: int, excluding: Collection[Destination] = ()
     ) -> Destination:
         """The least busy member of a queue (group, name), except the publisher. Raises ``UnknownAgent``."""
+        if not self._alarms.is_stirred:
+            self._wake()
         self.settle()
         pool = self._pool(queue)
         if pool.candidates is None:
@@ -491,7 +502,10 @@ class LoadCarrier(Protocol):
 
 
 class LoadReports:
-    """Ten times a second, reports how busy this node's agents are, and gives the router the reports of other nodes."""
+    """Reports how busy this node's agents are, and gives the router the reports of other nodes.
+
+    It does so ten times a second while the node works, and before the first choice after a rest.
+    """
 
     def __init__(
         self,
@@ -510,11 +524,12 @@ class LoadReports:
         self._due = runtime.clock()
         self._said: Loads = ()
         self._heard: dict[str, Loads] = {}
-        runtime.call_each_tick(self._look)
+        runtime.alarms.add(self._look)
+        router.on_first_choice.append(self._look)
 
-    def _look(self, now: float) -> None:
+    def _look(self, now: float) -> float:
         if now < self._due:
-            return
+            return self._due
         self._due = now + LOADS_INTERVAL_S
         mailboxes = self._mailboxes
         choosable = [agent_id for agent_id in self._choosable() if agent_id in mailboxes]
@@ -526,6 +541,7 @@ class LoadReports:
             self._said = said
             self._control.report_loads(said)
         self._hear()
+        return self._due if said else inf
 
     def reported(self, node_id: str) -> Mapping[int, int]:
         """How busy the agents of a node are, as it has reported."""

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import Carrier
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.tracing import Tracing
+from zmesh.process.alarms import PULSE_S, Alarms
 from zmesh.process.tasks import Tasks
 from zmesh.security.access import AccessControl, EmptyDirectory
 from zmesh.security.sealing import Sealer
 from zmesh.statistics import Counters, DurationCounter
-
-TICK_S: Final = 0.02  # stalled acknowledgements and deadlines are checked this often
 
 
 class NodeRuntime:
@@ -34,6 +32,7 @@ class NodeRuntime:
         access: AccessControl | None = None,
         sealer: Sealer | None = None,
         least_wait_s: float = 0.0,
+        pulse_s: float = PULSE_S,
     ) -> None:
         """Without ``access`` everything is allowed.
 
@@ -55,9 +54,10 @@ class NodeRuntime:
         self.tracing = Tracing(node_id)
         self.incidents = incidents
         self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
-        self._on_tick: list[Callable[[float], None]] = []
-        self._tick_timer: asyncio.TimerHandle | None = None
-        self._tick_due = 0.0
+        self.alarms = Alarms(
+            loop, self.clock, lambda name, error: self.tasks.failed(name, error, ", and starts again"), pulse_s
+        )
+        self.alarms.on_ring.append(lambda _now, late_s: self.loop_delays.add(late_s))
 
     def wall_ms(self) -> int:
         """The wall clock, in ms since the epoch."""
@@ -74,37 +74,28 @@ class NodeRuntime:
     # -- background work -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start to call the callbacks of ``call_each_tick``."""
+        """Start the alarms."""
         self.tracing.review()
-        self.call_each_tick(self.tracing.review)
-        self._tick_due = self.clock() + TICK_S
-        self._tick_timer = self.loop.call_later(TICK_S, self._tick)
+        self.alarms.add(self._look_for_tracer)
+        self.alarms.start()
 
     def call_each_tick(self, callback: Callable[[float], None]) -> None:
-        """Call ``callback(now)`` every ``TICK_S``, after the callbacks that were added earlier."""
-        self._on_tick.append(callback)
+        """For the parts that cannot tell their deadlines. The node never rests then."""
 
-    def stop_calling(self, callback: Callable[[float], None]) -> None:
-        """End ``call_each_tick``. Does nothing for a callback that is not called."""
-        if callback in self._on_tick:
-            self._on_tick.remove(callback)
+        def look(now: float) -> float:
+            callback(now)
+            return now
 
-    def _tick(self) -> None:
-        self._tick_timer = self.loop.call_later(TICK_S, self._tick)
-        now = self.clock()
-        self.loop_delays.add(max(0.0, now - self._tick_due))
-        self._tick_due = now + TICK_S
-        for callback in self._on_tick:
-            try:
-                callback(now)
-            except Exception as error:  # noqa: BLE001 - the other parts still need their tick
-                self.tasks.failed(getattr(callback, "__qualname__", "tick"), error, ", and starts again")
+        self.alarms.add(look)
+
+    def _look_for_tracer(self, now: float) -> float:
+        self.tracing.review()
+        return self.alarms.next_pulse(now)
 
     async def close(self) -> None:
         """Cancel the background work."""
         await self.tasks.close()
-        if self._tick_timer is not None:
-            self._tick_timer.cancel()
+        self.alarms.close()
 
     # -- reports to the operator ---------------------------------------------------------------------------------------
 

@@ -102,7 +102,7 @@ class Turns:
         self._numbers = count()
         self._rotation = count()  # so that idle agents get requests in turn
         plane.dispatcher.register_note(TurnNote, self._take_turn)
-        plane.runtime.call_each_tick(self._look)
+        plane.runtime.alarms.add(self._look)
 
     async def wait(
         self, to: Capability, from_agent: int, priority: int, timeout_s: float, excluding: Collection[Destination] = ()
@@ -115,6 +115,7 @@ class Turns:
         line = self._lines.get((from_agent, to.name))
         if line is None:
             line = self._lines[from_agent, to.name] = _Line(from_agent, to.name, clock())
+            runtime.alarms.stir()
         waiter = _Waiter((-int(priority), next(self._numbers)), clock(), tuple(excluding), runtime.loop.create_future())
         insort(line.waiters, waiter)
         self._review_soon(line)
@@ -178,9 +179,10 @@ class Turns:
         elif outbox.closed is None:
             outbox.tell(WantTurns(note.agent, note.to_agent, 0, 0, 1))
 
-    def _look(self, _now: float) -> None:
+    def _look(self, now: float) -> float:
         for line in self._lines.values():  # agents come and go
             self._review_soon(line)
+        return now if self._lines else inf
 
     def _review_soon(self, line: _Line) -> None:
         if not line.is_due:

@@ -43,6 +43,7 @@ from zmesh.security.reach import Reach, Unreached
 logger = logging.getLogger("zmesh.audit")
 
 REVIEW_S: Final = 5.0  # between two reviews of the counters and of the authority's rulings
+REVIEW_PULSES: Final = 5  # the same at rest: other threads and processes change them
 FIRST_CHECKPOINT_S: Final = 60.0  # from the first new entry to its checkpoint
 CHECKPOINT_S: Final = 600.0  # between two checkpoints; entries since the last one could be cut off unnoticed
 CHECK_S: Final = 3600.0  # between two checks of the whole log, which take seconds if it is full
@@ -127,7 +128,7 @@ class Auditor:
         self._known = {ruling.subject: ruling for ruling in self._rulings.in_force()}
         self._log.start()
         self.note(AuditEvent.NODE_STARTED, self._runtime.node_id)
-        self._runtime.call_each_tick(self._tick)
+        self._runtime.alarms.add(self._tick)
 
     async def close(self) -> None:
         """Write the last entries, and close the log."""
@@ -223,10 +224,11 @@ class Auditor:
 
     # -- counters and rulings ------------------------------------------------------------------------------------------
 
-    def _tick(self, now: float) -> None:
+    def _tick(self, now: float) -> float:
         if now < self._review_at:
-            return
-        self._review_at = now + REVIEW_S
+            return self._review_at
+        at_rest = self._runtime.alarms.next_pulse(now, REVIEW_PULSES)
+        self._review_at = min(now + REVIEW_S, at_rest)
         self.summarize()
         self._summarize_doors()
         if not self._is_looking:  # on a busy machine, reading them can take longer than the interval
@@ -240,6 +242,7 @@ class Auditor:
         if self._checkpoint_at is not None and now >= self._checkpoint_at:
             self._checkpoint_at, self._checkpointed_at = None, now
             self._runtime.tasks.spawn(self._have_countersigned())
+        return at_rest
 
     def refused_connections(self) -> int:
         """See ``Statistics``."""

@@ -1,14 +1,15 @@
 """Whether a node gets its work done: heartbeats only say that its process lives.
 
-``ProgressWatch`` looks once a second at numbers that links, subscriptions and mailboxes keep anyway, and begins and
-ends the problems of this node (``IncidentLog.begin``). Time is counted in looks, so a pause of this process is not
-held against its peers.
+``ProgressWatch`` looks at numbers that links, subscriptions and mailboxes keep anyway, once a second while the node
+works, and begins and ends the problems of this node (``IncidentLog.begin``). Time is counted in looks, so a pause of
+this process is not held against its peers.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -18,7 +19,7 @@ from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.groups.subscriptions import BROADCAST_TOPIC, Subscriptions, TopicFeed
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Mailbox, Mailboxes
-from zmesh.messaging.runtime import TICK_S, NodeRuntime
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 from zmesh.security.access import KEYED
 
@@ -42,26 +43,19 @@ class ProgressWatch:
         self._feeds = FeedWatch(runtime, subscriptions, registry)
         self._loop = LoopWatch(runtime)
         self._agents = AgentWatch(runtime, plane.mailboxes, registry)
-        self._ticked_at: float | None = None
-        self._look_at = 0.0
-        runtime.call_each_tick(self._tick)
+        for look in (self._links.look, self._feeds.look, self._agents.look):
+            runtime.alarms.add(look, LOOK_S)
+        runtime.alarms.add(self._loop.look)
+        runtime.alarms.add(self._look_at_discovery, LOOK_S / 2)
+        runtime.alarms.on_ring.append(self._loop.note_delay)
 
-    def _tick(self, now: float) -> None:
-        before, self._ticked_at = self._ticked_at, now
-        if before is not None and now - before > TICK_S + LEAST_BLOCK_S:
-            self._loop.was_late(now, now - before - TICK_S)
-        if now < self._look_at:
-            return
-        self._look_at = now + LOOK_S
-        self._links.look()
-        self._feeds.look()
-        self._loop.look(now)
-        self._agents.look(now)
+    def _look_at_discovery(self, now: float) -> float:
         incidents = self._runtime.incidents
         for way in incidents.sources(IncidentKind.DISCOVERY_FAILED):  # the ways report only when they fail
             state = self._ways().get(way, "failed")
             if not state.startswith("failed") and "cannot resolve" not in state:
                 incidents.end(IncidentKind.DISCOVERY_FAILED, source=way)
+        return self._runtime.alarms.next_pulse(now)
 
 
 def _is_there(registry: Registry, node_id: str) -> bool:
@@ -93,7 +87,7 @@ class LinkWatch:
         self._links, self._registry = links, registry
         self._stalls: dict[str, _Stall] = {}  # by peer, because a link that cannot connect is replaced
 
-    def look(self) -> None:
+    def look(self, now: float) -> float:
         for node_id, stall in list(self._stalls.items()):
             if self._goes_on(node_id, stall):
                 self._wait(node_id, stall)
@@ -104,6 +98,7 @@ class LinkWatch:
             if link.sending.held and link.node_id not in self._stalls:
                 incarnation = self._registry.incarnation_of(link.node_id)
                 self._stalls[link.node_id] = _Stall(incarnation, link.session, link.sending.acked)
+        return now if self._stalls else inf
 
     def _goes_on(self, node_id: str, stall: _Stall) -> bool:
         if not _is_there(self._registry, node_id) or self._registry.incarnation_of(node_id) != stall.incarnation:
@@ -148,7 +143,7 @@ class FeedWatch:
         self._lacking: dict[TopicFeed, int | None] = {}  # the first missing message, at the last look
         self._gaps: dict[str, _Gaps] = {}
 
-    def look(self) -> None:
+    def look(self, now: float) -> float:
         stalled = self._stalled_peers()
         for node_id in stalled:
             self._gaps.setdefault(node_id, _Gaps())
@@ -166,6 +161,7 @@ class FeedWatch:
                     f"firewall may close the last of its four ports; {BY_MTU}; or its event loop is blocked"
                 )
                 self._runtime.incidents.begin(IncidentKind.GROUPS_STALLED, source=node_id, reason=reason)
+        return now if self._gaps or self._lacking else inf
 
     def _stalled_peers(self) -> dict[str, None]:
         """Those that confirm no subscription, and those that have not repaired a gap since the last look."""
@@ -191,6 +187,7 @@ LEAST_BLOCK_S: Final = 0.02  # a timer that is later than this has waited for mo
 LONGEST_BLOCK_S: Final = 4.0  # the control thread reports longer ones, with their line, and tells them from a pause
 LOOP_WINDOW_S: Final = 30.0
 BLOCKED_SHARE: Final = 0.2  # of the window. The problem ends below half of it
+ALERT_FACTOR: Final = 4 / BLOCKED_SHARE  # how long the next block is watched for, in lengths of the last one
 
 
 class LoopWatch:
@@ -200,12 +197,21 @@ class LoopWatch:
         self._runtime = runtime
         self._limit_s = runtime.patient(BLOCKED_SHARE * LOOP_WINDOW_S)
         self._blocks: deque[tuple[float, float]] = deque()  # when each ended, and how long it took
+        self._look_at = 0.0
 
-    def was_late(self, now: float, late_s: float) -> None:
-        if late_s < LONGEST_BLOCK_S:
+    def note_delay(self, now: float, late_s: float) -> None:
+        if LEAST_BLOCK_S < late_s < LONGEST_BLOCK_S:
             self._blocks.append((now, late_s))
 
-    def look(self, now: float) -> None:
+    def look(self, now: float) -> float:
+        """Only a timer that is due can be late. So after a block this asks for every tick, and else for each pulse."""
+        if now >= self._look_at:
+            self._look_at = now + LOOK_S / 2
+            self._judge(now)
+        is_alert = bool(self._blocks) and now - self._blocks[-1][0] < ALERT_FACTOR * self._blocks[-1][1]
+        return now if is_alert else self._runtime.alarms.next_pulse(now)
+
+    def _judge(self, now: float) -> None:
         while self._blocks and self._blocks[0][0] < now - LOOP_WINDOW_S:
             self._blocks.popleft()
         blocked_s, own = sum(late_s for _, late_s in self._blocks), self._runtime.node_id
@@ -273,7 +279,7 @@ class AgentWatch:
         self._histories: dict[Mailbox, _AgentHistory] = {}
         self._delivered: dict[Mailbox, int] = {}  # at the last look, for agents that have never failed
 
-    def look(self, now: float) -> None:
+    def look(self, now: float) -> float:
         for mailbox in [mailbox for mailbox in self._histories if mailbox.closed]:
             del self._histories[mailbox]
             self._runtime.incidents.end(IncidentKind.AGENT_FAILING, source=f"agent {mailbox.agent_id}")
@@ -286,6 +292,8 @@ class AgentWatch:
                     history = self._histories[mailbox] = _AgentHistory()
                     history.delivered = before.get(mailbox, 0)
                 self._judge(mailbox, *history.recent(now, mailbox.delivered, mailbox.failures.count))
+        may_fail = any(mailbox.running or mailbox.backlog for mailbox in self._mailboxes.values())
+        return now if may_fail or any(history.looks for history in self._histories.values()) else inf
 
     def _judge(self, mailbox: Mailbox, messages: int, failures: int) -> None:
         incidents, source = self._runtime.incidents, f"agent {mailbox.agent_id}"

@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from zmesh.errors import PeerLost, ProtocolViolation
@@ -60,7 +61,7 @@ class Channel:
         self._queues: dict[str, _StateQueue] = {}
         self._receivers: dict[int, Callable[[str, bytes], None]] = {}
         dispatcher.register(self.receive, Kind.STATE)
-        runtime.call_each_tick(self._tick)
+        runtime.alarms.add(self._tick)
 
     def listen(self, service: Service, receive: Callable[[str, bytes], None]) -> None:
         """Call ``receive`` with the sender and payload of each message. It may raise ``ProtocolViolation``."""
@@ -135,10 +136,11 @@ class Channel:
             receive(outbox.origin.node_id, payload[1:])
         return 0
 
-    def _tick(self, now: float) -> None:
+    def _tick(self, now: float) -> float:
         for node_id, queue in list(self._queues.items()):
             if queue.link.closed is not None and self._queues.get(node_id) is queue:
                 self._lose(node_id)
+        return inf  # a link that is closed stirs the alarms
 
     def session_renewed(self, node_id: str) -> None:
         """Report that this node or the other has given up their session, and has forgotten what it was asked for."""
@@ -162,5 +164,5 @@ class Channel:
     def close(self) -> None:
         """Stop receiving."""
         self._receivers.clear()
-        self._runtime.stop_calling(self._tick)
+        self._runtime.alarms.remove(self._tick)
         self._dispatcher.unregister(Kind.STATE)

@@ -70,6 +70,7 @@ SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last 
 IF_SILENT: Final = "; whether a change was made is unknown"
 TRANSACTION: Final = "/v3/kv/txn"
 WATCH_RETRY_S: Final = 0.2
+LOOK_S: Final = 0.25  # between two looks whether requests to the etcd fail
 CHECK_S: Final = 0.5  # between two checks of an etcd that has failed to answer
 GLANCE_S: Final = 0.25  # how long a call waits for a sign that an absent etcd is back
 
@@ -123,11 +124,12 @@ class EtcdService:
     def session_began(self, node_id: str) -> None:
         """Nothing to do: no node has the log."""
 
-    def handle_timeout(self, now: float) -> None:
+    def handle_timeout(self, now: float) -> float:
         """Check an etcd that has failed to answer, and report whether it is absent."""
         if self.client.gateway.is_failing and (self._checking is None or self._checking.done()):
             self._checking = self._tasks.keep("checking etcd", self.client.check_until_answered)
         self.client.report_absence(self._incidents, is_quiet=False)
+        return now + LOOK_S
 
     async def leave(self) -> bool:
         """Nothing to hand over: the store goes on without this node."""

@@ -466,6 +466,7 @@ class StateHost:
             runtime.incidents,
             peers.wait,
             runtime.access,
+            runtime.alarms,
         )
         self.past = CausalPast()
         self.channel.listen(Service.CAUSES, self._receive_causes)
@@ -518,6 +519,7 @@ class StateHost:
             peers,
             runtime.access,
             runtime.least_wait_s,
+            runtime.alarms,
         )
 
     # -- causal history, sent ahead of messages ------------------------------------------------------------------------
@@ -557,11 +559,7 @@ class StateHost:
         """Start the stores. They continue with the state on this node's disk."""
         self.weak.start()
         self.strong.start()
-        self._runtime.call_each_tick(self._tick)
-
-    def _tick(self, now: float) -> None:
-        self.weak.handle_timeout(now)
-        self.strong.handle_timeout(now)
+        self._runtime.alarms.add(self.strong.handle_timeout)
 
     async def step_down(self) -> None:
         """Let other nodes hold the shared state that this one holds. This node can still read and write it."""
@@ -577,6 +575,6 @@ class StateHost:
 
     async def close(self, error: NetworkError) -> None:
         """Stop the stores. Calls that still wait raise ``error``."""
-        self._runtime.stop_calling(self._tick)
+        self._runtime.alarms.remove(self.strong.handle_timeout)
         await asyncio.gather(self.weak.close(error), self.strong.close(error))
         self.channel.close()

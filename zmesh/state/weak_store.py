@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, zip_longest
+from math import inf
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -47,6 +48,7 @@ from zmesh.core.placement import (
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, Refused, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import NodeStatus
+from zmesh.process.alarms import Alarms, Look
 from zmesh.process.loop import LoopThread, outcome
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
@@ -136,9 +138,10 @@ class WeakStore:
         incidents: IncidentLog,
         others_met: Callable[[], Awaitable[None]],
         access: AccessControl,
+        alarms: Alarms,
     ) -> None:
         """``others_met`` waits until this node knows which other nodes there are."""
-        self._access = access
+        self._access, self._alarms = access, alarms
         self.guard = WeakGuard(access, clock, self._dots_of)
         self.epochs = EpochFollower(strong, own, is_client, self, registry.incarnation_of, self.guard, incidents)
         self._strong = strong
@@ -177,13 +180,13 @@ class WeakStore:
         # Against values on the disk that this node may not read:
         self._unreadable = UnreadableValues(self.guard.may_read)
         self._reader: Actor | None = None  # this node, when its rights were last applied to the disk
-        self._scrub_at = self._rights_since = 0.0
+        self._rights_since = 0.0
         self.on_keepers_digest: list[Callable[[Digest], None]] = []  # of a node that may store everything
         self.rights_changes = 0  # counts them, for watches
         # Other fields:
         self.quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}
         self._news = asyncio.Event()
-        self._place_at = self._connect_at = self._expire_at = self._trusted_at = 0.0
+        self._trusted_at = 0.0
         self._is_leaving = self._has_left = self._was_set_back = False
         self._closed: NetworkError | None = None
         channel.listen(Service.SHARDS, self._receive)
@@ -228,6 +231,8 @@ class WeakStore:
         self._machine = machine
         self._review_disk()
         self._place(is_new=True)
+        for look, spacing_s in self._looks():
+            self._alarms.add(look, spacing_s)
         self.epochs.start()
         early, self._early = self._early, []
         for node_id, payload in early:
@@ -635,6 +640,7 @@ class WeakStore:
 
     def _do(self, effects: Iterable[Effect]) -> None:
         """Carry out the machine's effects, in order."""
+        self._alarms.stir()
         for effect in effects:
             if isinstance(effect, Send):
                 if not self.guard.may_get(effect.node, effect.message):
@@ -758,6 +764,7 @@ class WeakStore:
         """Commit all writes in ``after_s``, including those made until then."""
         if not self._is_commit_due and self._machine is not None:
             self._is_commit_due = True
+            self._alarms.stir()
             self._loop.call_later(after_s, self._commit)
 
     async def committed(self) -> None:
@@ -831,26 +838,43 @@ class WeakStore:
 
     # -- timers and shutdown -------------------------------------------------------------------------------------------
 
-    def handle_timeout(self, now: float) -> None:
-        """Call this about every 20 ms."""
-        if self._machine is None:
-            return
-        if now >= self._place_at:
-            self._place_at = now + PLACE_S
-            self._place()
-        if self._has_left:
-            return
+    def _looks(self) -> tuple[tuple[Look, float], ...]:
+        """What the alarms call while the store is open, each with its spacing."""
+        return (
+            (self._review_places, PLACE_S),
+            (self._synchronise, 0.0),
+            (self._review_partners, CONNECT_S),
+            (self._tidy, EXPIRE_S),
+            (self._review_remains, SCRUB_S),
+        )
+
+    def _review_places(self, _now: float) -> float:
+        self._place()
+        return inf
+
+    def _synchronise(self, now: float) -> float:
+        if self._machine is None or self._has_left:
+            return inf
         if now >= self._machine.next_deadline():
             self._do(self._machine.handle_timeout(now))
-        if now >= self._connect_at:
-            self._connect_at = now + CONNECT_S
+        return self._machine.next_deadline()
+
+    def _review_partners(self, _now: float) -> float:
+        if not self._has_left:
             self._connect_partners()
-        if now >= self._expire_at:
-            self._expire_at = now + EXPIRE_S
-            self._expire(self._machine, now)
-        if now >= self._scrub_at:
-            self._scrub_at = now + SCRUB_S
-            self._scrub(now)
+        return inf
+
+    def _tidy(self, now: float) -> float:
+        if self._machine is None or self._has_left:
+            return inf
+        self._expire(self._machine, now)
+        return now
+
+    def _review_remains(self, now: float) -> float:
+        if self._machine is None or self._has_left:
+            return inf
+        self._scrub(now)
+        return now if self._access.enforced is not None or self._unreadable.has_deleted else inf
 
     def _expire(self, machine: AntiEntropy, now: float) -> None:
         """Remove expired values, and release unused shards."""
@@ -901,6 +925,8 @@ class WeakStore:
     async def close(self, error: NetworkError) -> None:
         """Commit the last writes, and close the disk."""
         self._closed = error
+        for look, _ in self._looks():
+            self._alarms.remove(look)
         self.watchers.wake_all()
         if self._opening is not None:
             await asyncio.gather(self._opening, return_exceptions=True)

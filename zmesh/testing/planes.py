@@ -54,6 +54,7 @@ from zmesh.interfaces import (
     SubscriberReceiver,
 )
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage, VoterMemory
+from zmesh.process.alarms import Alarms
 from zmesh.security import Authority, Identity, RunningNode, fingerprint_of
 from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
@@ -848,7 +849,7 @@ class OpenSimulatedPlanes:
         everybody = self._config.mdns or bool(self._config.discover)
         return SimulatedSearch(self._host, self.process, addresses, everybody)
 
-    def start_control(self, record: NodeRecord) -> None:
+    def start_control(self, record: NodeRecord, alarms: Alarms) -> None:
         self.is_serving = True
         self.process.start(self._host.now)
         if record != self.process.record:  # the node has more to say of itself than it had when this was made

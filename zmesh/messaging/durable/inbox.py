@@ -11,6 +11,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from math import inf
 from typing import Any, Final
 
 from zmesh.core.durable import (
@@ -40,6 +41,7 @@ from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, ReceivedMessage, Route
 from zmesh.messaging.runtime import NodeRuntime, unsealed
+from zmesh.process.alarms import earliest
 from zmesh.process.loop import called_back
 from zmesh.security.access import NOBODY
 from zmesh.security.sealing import purpose_of_message
@@ -390,6 +392,7 @@ class DurableInbox:
             if self.machine.suspend(now, stream, SUSPENSION_S):
                 self._suspended[stream] = now + SUSPENSION_S
                 self._ask_at = now
+                self._runtime.alarms.stir()
 
     def mesh_changed(self) -> None:
         """Find senders that are back after an absence: they may have moved messages that are stored here."""
@@ -548,6 +551,7 @@ class DurableInbox:
             self._tell_tried(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
     def _do(self, effects: Iterable[ReceiverEffect]) -> None:
+        self._runtime.alarms.stir()
         for effect in effects:
             if isinstance(effect, DeliverRun):
                 if not self._is_leaving:
@@ -777,13 +781,20 @@ class DurableInbox:
                 self._unsaved_dead_letters[run.row, run.first] = run.stream
             self._tell_ended(run.stream)
 
-    def handle_timeout(self, now: float) -> None:
+    def handle_timeout(self, now: float) -> float:
+        """Returns when to call this again."""
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             self._do(self.machine.handle_timeout(now))
         if self._suspended and now >= self._ask_at:
             self._ask(now)
-        self._dispatcher.handle_timeout(now)
+        due = self._dispatcher.handle_timeout(now)
+        return earliest(due, self.machine.next_deadline(), self._ask_at if self._suspended else None)
+
+    @property
+    def has_unfinished(self) -> bool:
+        """Whether agents have been given messages that they have not finished."""
+        return any(self._dispatcher.unfinished())
 
     # -- dead letters --------------------------------------------------------------------------------------------------
 
@@ -1154,14 +1165,14 @@ class InboxDispatcher:
         if (dispatched := self._given.get(token)) is not None:
             dispatched.seen_at = self._runtime.clock()
 
-    def handle_timeout(self, now: float) -> None:
-        """Stop the handlers that have been silent for too long.
+    def handle_timeout(self, now: float) -> float:
+        """Stop the handlers that have been silent for too long. Returns when to call this again.
 
         The task of an agent that iterates is not cancelled. Its attempt fails all the same, as does that of a handler
         which ignores its cancellation.
         """
         if now < self._look_at:
-            return
+            return self._look_at if self._given else inf
         self._look_at = now + min(self._silence_s / LOOKS, LOOK_S)
         for token, dispatched in self._given.items():
             silent_s = now - dispatched.seen_at
@@ -1173,6 +1184,7 @@ class InboxDispatcher:
                 dispatched.error, dispatched.is_busy = text, False
                 self._moved[token] = dispatched
                 self._schedule()
+        return self._look_at if self._given else inf
 
     def _schedule(self) -> None:
         if not self._is_scheduled:

@@ -11,6 +11,7 @@ import sqlite3
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from types import TracebackType
 from typing import Final, NamedTuple, Self
@@ -117,7 +118,7 @@ class DurableMessages:
         self._is_taking_pending = False  # in the next turn of the loop
         plane.dispatcher.register(self.receive, Kind.POST, Kind.POST_NOTE)
         plane.message_reports.sources.append(self.report_of)
-        runtime.call_each_tick(self._tick)
+        runtime.alarms.add(self._tick)
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 
@@ -318,14 +319,15 @@ class DurableMessages:
             self.outbox.mesh_changed()
             self.inbox.mesh_changed()
 
-    def _tick(self, now: float) -> None:
-        if self.outbox is not None and self.inbox is not None and not self._is_closed:
-            self.outbox.handle_timeout(now)
-            self.inbox.handle_timeout(now)
-            if not self._pending and now >= self._full_at + FULL_S:
-                self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
-            for review in self._reviews:
-                review.handle_timeout(now)
+    def _tick(self, now: float) -> float:
+        if self.outbox is None or self.inbox is None or self._is_closed:
+            return inf
+        due = min(self.outbox.handle_timeout(now), self.inbox.handle_timeout(now))
+        if self._pending or now < self._full_at + FULL_S:
+            due = min(due, max(now, self._full_at + FULL_S))
+        else:
+            self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
+        return min([due, *(review.handle_timeout(now) for review in self._reviews)])
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 

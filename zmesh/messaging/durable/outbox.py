@@ -40,6 +40,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import KEYED
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import Capability, MessageState, message_sources
+from zmesh.process.alarms import earliest
 from zmesh.process.loop import called_back
 from zmesh.storage.epochs import UNKNOWN
 from zmesh.storage.journal import Done
@@ -920,6 +921,7 @@ class DurableOutbox:
 
     def _do(self, effects: Iterable[SenderEffect], kept_by: str = "") -> None:
         """``kept_by`` is the node that these effects are about, if it supports messages that their sender keeps too."""
+        self._runtime.alarms.stir()
         for effect in effects:
             if isinstance(effect, SendPost):
                 self._posts.add(effect)
@@ -1098,7 +1100,8 @@ class DurableOutbox:
                 return MessageState.SENT if is_out else MessageState.QUEUED
         return None
 
-    def handle_timeout(self, now: float) -> None:
+    def handle_timeout(self, now: float) -> float:
+        """Returns when to call this again."""
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             self._do(self.machine.handle_timeout(now))
@@ -1114,6 +1117,7 @@ class DurableOutbox:
             if now >= self._ask_at:
                 self._ask_at = now + ASK_S
                 self._ask_after_shared()
+        return earliest(self.machine.next_deadline(), self._look_at if self._movable or self._moved_away else None)
 
 
 def _joined(notes: Iterable[HandledNote]) -> Iterator[tuple[OutboxRun, str, str]]:

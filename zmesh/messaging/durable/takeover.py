@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from itertools import islice
+from math import inf
 from typing import Final
 
 import msgspec
@@ -52,12 +53,13 @@ class JobTakeover:
         self._look_at = 0.0
         self._at_once = MOVED_AT_ONCE  # runs; fewer while the disk has little room
 
-    def handle_timeout(self, now: float) -> None:
+    def handle_timeout(self, now: float) -> float:
         if now < self._look_at:
-            return
+            return self._look_at
         self._look_at = now + LOOK_S
         before, self._since = self._since, {}
-        for stream, sender in self._inbox.shared_streams().items():
+        streams = self._inbox.shared_streams()
+        for stream, sender in streams.items():
             is_served, has_sender = self._inbox.machine.is_served(stream.to_agent), self._mesh.is_there(sender)
             if (is_served and has_sender) or not any(self._jobs(stream, is_served=is_served, with_first=True)):
                 continue
@@ -71,6 +73,7 @@ class JobTakeover:
             if self._stop(now, stream):
                 self._moving[stream] = None
                 self._runtime.tasks.spawn(self._take_over(stream, is_served=is_served))
+        return self._look_at if streams else inf
 
     def _is_attended(self, now: float, stream: StreamKey) -> bool:
         """Whether a sender that is there cares for a stream. It does not if it has lost the jobs with its disk."""
@@ -137,6 +140,7 @@ class JobTakeover:
             self._at_once = 1 if len(stored) < len(storing) else min(2 * at_once, MOVED_AT_ONCE)
             if len(stored) == at_once:
                 self._look_at = 0.0  # there are more
+                self._runtime.alarms.stir()
         finally:
             del self._moving[stream]
             self._inbox.give_away(stream, stored)
@@ -155,9 +159,9 @@ class WaitingMessages:
         self._stuck: list[str] = []  # the sources of problems
         self._review_at = 0.0
 
-    def handle_timeout(self, now: float) -> None:
+    def handle_timeout(self, now: float) -> float:
         if now < self._review_at:
-            return
+            return self._review_at
         self._review_at = now + REVIEW_S
         unserved, unreached = self._inbox.machine.unserved(), self._outbox.unreached()
         self._since = {agent: self._since.get(agent, now) for agent in (*unserved, *unreached)}
@@ -173,6 +177,7 @@ class WaitingMessages:
                 reason += ", on this node unless the policy lets this node send such jobs to others"
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=str(agent), reason=reason)
         self._review_stuck(now)
+        return self._review_at if self._since or self._inbox.has_unfinished else inf
 
     def _review_stuck(self, now: float) -> None:
         stuck = {

@@ -61,6 +61,7 @@ class Attendance:
         self._keeping: asyncio.Task[None] | None = None
         self._seen_at: dict[str, float] = {}  # the members that this node knows, and when each was last up
         self._members_before: list[str] = []  # the members that were up at the last review
+        self._changed_at = self._began_at  # when the members or the voters last changed
         self._has_failed = False  # the last check
         self._check_at = 0.0
         self._is_checking = False
@@ -103,7 +104,8 @@ class Attendance:
         return gone if len(names) - len(gone) < len(voters) // 2 + 1 else []
 
     def _was_up_lately(self, node_id: str) -> bool:
-        return self._clock() - self._seen_at.get(node_id, self._began_at) <= GONE_S or self.is_up(node_id)
+        was_seen = self._clock() - self._seen_at.get(node_id, self._began_at) <= GONE_S
+        return was_seen or node_id in self._members_before or self.is_up(node_id)
 
     def _has_met_all(self) -> bool:
         """Whether this node, or one on its machine that has told it all, has had time to find the other machines."""
@@ -170,26 +172,36 @@ class Attendance:
         """Note that the leader has answered a request."""
         self._has_failed = False
 
-    def review(self, now: float, status: RaftStatus | None) -> None:
-        """Call this about every 250 ms, with this node's status if it is a member."""
+    def review(self, now: float, status: RaftStatus | None) -> bool:
+        """Call this after changes, with this node's status if it is a member.
+
+        Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
+        """
         records = [record for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
         members, before = [record.node_id for record in records], self._members_before
         self._members_before = members
+        self._seen_at |= dict.fromkeys(before, now)  # the last review may be long ago
         if members:
             lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
             self._seen_at = lately | dict.fromkeys(members, now)
-        is_led = self._note_voters(records, status)
+        voters, is_led = self.voters, self._note_voters(records, status)
+        if members != before or voters != self.voters:
+            self._changed_at = now
         self._keep_voters()
         is_missed = bool(self.missing(()))
         is_memberless = not members and not is_missed and bool(self.known) and self._peers.has_news()
         self._memberless_since = min(self._memberless_since, now) if is_memberless else inf
         if not members:  # a check would ask a node to create the store
             self._has_failed = is_missed
-            return
+            return bool(self.known)
         self._has_failed = self._has_failed and is_missed
         has_lost_one = status is None and not set(before).issubset(members)  # only the others know whether it voted
         if has_lost_one or (now >= self._check_at and (is_missed or not is_led)):
             self._start_check()
+        is_settled = (
+            now > self._changed_at + MEETING_S and self._peers.has_news() and self._kept == tuple(sorted(self.known))
+        )
+        return is_missed or self._is_checking or self._is_leaderless() or not (is_led and is_settled)
 
     def _note_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None) -> bool:
         """Returns whether the store seems to have a leader."""

@@ -757,8 +757,8 @@ class GroupRequests:
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
-    def handle_timeout(self, now: float) -> None:
-        """Call this about every 20 ms."""
+    def handle_timeout(self, now: float) -> bool:
+        """Returns whether to call this again in the next tick, because requests are open."""
         for ticket, requests in list(self.late.items()):
             if all(request.future.done() for request in requests):
                 del self.late[ticket]
@@ -773,9 +773,10 @@ class GroupRequests:
                             request.patience_s = ATTEMPT.longer(request.patience_s)
                 self._forget_leader(attempt.node_id)
                 self._attempt(waiting, attempt.make)
+        return bool(self.late or self._attempts or self._probe)
 
     def review(self) -> None:
-        """Look for another leader if the present one is gone. Call this about every 250 ms."""
+        """Look for another leader if the present one is gone."""
         if self._leader and self.missing([self._leader]):
             self._leader = ""
 
@@ -1044,8 +1045,8 @@ class WatchClient:
             if watch.node_id == node_id:
                 self._begin(number, node_id)
 
-    def review(self) -> None:
-        """Move watches away from members that are not listed, or have not answered. Call this about every 250 ms."""
+    def review(self) -> bool:
+        """Move watches away from members that are not listed, or have not answered. Returns whether some still must."""
         if self._watches:
             members = self._members()
             for number, watch in list(self._watches.items()):
@@ -1054,6 +1055,7 @@ class WatchClient:
                 elif watch.node_id and self._loop.time() > watch.confirm_by:
                     watch.patience_s = CONFIRMATION.longer(watch.patience_s)
                     self._begin(number, watch.node_id)
+        return any(watch.confirm_by != NEVER for watch in self._watches.values())
 
     def close(self, error: NetworkError) -> None:
         """End all watches with ``error``."""

@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final, Protocol, Unpack
 
 from msgspec import Struct
@@ -18,6 +19,7 @@ from zmesh.core.strong import Put, Range, ReadResult, Txn
 from zmesh.errors import NetworkError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.planes import VoterMemory
+from zmesh.process.alarms import Alarms
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
@@ -112,7 +114,9 @@ class StrongService:
         peers: StartupPeers,
         access: AccessControl,
         least_wait_s: float,
+        alarms: Alarms,
     ) -> None:
+        self._alarms = alarms
         self._channel, self._registry, self._clock = channel, registry, clock
         self._settings, self._own = settings, settings.own
         self._announce, self._incidents, self._has_met = announce, incidents, peers.are_met
@@ -150,7 +154,7 @@ class StrongService:
             is_up=attendance.is_up,
             has_met=self._has_met,
             members_up=lambda: [name for name in attendance.members_up() if name != self._own],
-            changed=lambda: announce(strong=self.part if self.member is None else StrongPart.MEMBER),
+            changed=self._seat_changed,
         )
         self._requests: GroupRequests = GroupRequests(
             self._loop, clock, self._send, self.members, attendance.missing, lambda: attendance.absence
@@ -177,6 +181,10 @@ class StrongService:
     @property
     def member(self) -> Member | None:
         return self._seat.member
+
+    def _seat_changed(self) -> None:
+        self._alarms.stir()
+        self._announce(strong=self.part if self.member is None else StrongPart.MEMBER)
 
     def members(self) -> list[str]:
         """The nodes that may know the leader. If there are none, ask a node to create the store."""
@@ -213,6 +221,7 @@ class StrongService:
     def _check(self, txn: Txn) -> None:
         """Raises ``Refused``. Every node reads where shared state is placed, so that does not count as a use."""
         self._guard.check(txn)
+        self._alarms.stir()
         self._is_used = self._is_used or any(need != PLACING for need in needs_of(txn))
 
     def _seek_founder(self) -> None:
@@ -235,6 +244,7 @@ class StrongService:
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def _send(self, node_id: str, message: StrongMessage) -> None:
+        self._alarms.stir()
         if node_id == self._own:
             self._loop.call_soon(self._receive, node_id, message)
         else:
@@ -423,32 +433,39 @@ class StrongService:
 
     # -- choosing the members ------------------------------------------------------------------------------------------
 
-    def handle_timeout(self, now: float) -> None:
-        """Call this about every 20 ms."""
-        self._requests.handle_timeout(now)
-        if now < self._review_at:
-            return
-        self._review_at = now + REVIEW_S
+    def handle_timeout(self, now: float) -> float:
+        """Returns when to call this again."""
+        has_requests = self._requests.handle_timeout(now)
+        if now >= self._review_at:
+            self._review_at = now + REVIEW_S
+            if not self._review(now) and not has_requests:
+                return inf
+        return now if has_requests else self._review_at
+
+    def _review(self, now: float) -> bool:
+        """Returns whether the next review is needed even if nothing happens until then."""
         self._seat.review(now)
         self._review_own_copy()
         member = self.member
         status = member.status() if member is not None else None
-        self._attendance.review(now, status)
+        if self._attendance.review(now, status):
+            self._alarms.stir()  # others ask whether there is a majority
         self.client.report_absence(self._incidents, is_quiet=not self._is_used and member is None)
         if self._absent_founder and (self._exists() or self._attendance.is_up(self._absent_founder)):
             self._incidents.end(IncidentKind.STRONG_FOUNDER_ABSENT, source=self._absent_founder)
             self._absent_founder = ""
         self._requests.review()
-        self._watches.review()
+        has_unconfirmed = self._watches.review()
         available = self._available()
         self._planner.see(now, available, status.configuration.voters if status is not None else ())
         self._report_wishes(available)
         self._announce_voters(status.configuration if status is not None and status.leader == self._own else None)
         if member is None:
-            return
+            return has_unconfirmed or self._seat.has_file or bool(self._incidents.sources(IncidentKind.STRONG_DAMAGED))
         self._server.handle_timeout(now)
         if member.is_leader:
             self._review_members(now, member)
+        return True
 
     def _announce_voters(self, led: Configuration | None) -> None:
         """The leader names the voters in its record, so that all nodes know whom to miss."""

@@ -125,6 +125,9 @@ class VoterPlanner:
         began_at = self._began_at = now if self._began_at is None else self._began_at
         for name in voters:
             self._voted.setdefault(name, began_at)
+        # The last call may be long ago, and the nodes that were up then have been up until now.
+        self._voted |= {name: now for name in self._voted if name in self._there_since}
+        self._wishes |= {name: (wish[0], now) for name, wish in self._wishes.items() if name in self._there_since}
         for node in available:
             if node.name in self._voted:
                 if node.name not in self._there_since:

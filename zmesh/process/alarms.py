@@ -1,0 +1,121 @@
+"""``Alarms``: the one timer for all parts of a node that must act at some time, so that a node at rest sleeps.
+
+A part adds a *look*: a function that does what is due, and returns when to call it again. Whatever may give a part
+something new to wait for calls ``stir``: a frame, a notice, a call of the program. Then each look is called once more,
+so none has to know what has changed (docs/design/15-a-node-at-rest.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import floor, inf
+from typing import Final
+
+from msgspec import Struct
+
+TICK_S: Final = 0.02  # the least time between two rings, and so the most by which a look is late
+PULSE_S: Final = 1.0  # between two checks of what nobody announces, such as a blocked loop; longer with slow heartbeats
+TIMER_STEP_S: Final = 0.001  # uvloop rounds the times of timers to this
+
+# Gets the time, and returns that of its next call: ``now`` for as soon as possible, ``inf`` for after the next stir.
+Look = Callable[[float], float]
+
+
+def earliest(*times: float | None) -> float:
+    """The first of these times, as a look returns it. Protocol cores say None for never."""
+    return min((at for at in times if at is not None), default=inf)
+
+
+class _Alarm(Struct):
+    spacing_s: float
+    due: float = -inf
+    not_before: float = -inf
+
+
+class Alarms:
+    """The looks of one node. They are called in the order in which they were added. Used on the loop's thread."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], float],
+        failed: Callable[[str, Exception], None],
+        pulse_s: float = PULSE_S,
+    ) -> None:
+        """``failed`` gets the name and the error of a look that has raised. That look is called again."""
+        self.pulse_s = pulse_s
+        self.is_stirred = True  # hot paths read it to save the call of ``stir``
+        self.on_ring: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
+        self._loop, self._clock, self._failed = loop, clock, failed
+        self._alarms: dict[Look, _Alarm] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._rings_at = -inf  # also before the start, after the end and while it rings: then no timer is set
+        self._began_at = clock()
+        self._is_closed = False
+
+    def add(self, look: Look, spacing_s: float = 0.0) -> None:
+        """Call ``look`` soon, and from then on as it asks, but at most once within ``spacing_s``."""
+        self._alarms[look] = _Alarm(spacing_s)
+        self.stir()
+
+    def remove(self, look: Look) -> None:
+        """Call ``look`` no more. Does nothing if it was not added."""
+        self._alarms.pop(look, None)
+
+    def stir(self) -> None:
+        """Call all looks within a tick, or as soon as their spacing allows, because something has happened."""
+        if not self.is_stirred:
+            self.is_stirred = True
+            self._ring_by(self._clock() + TICK_S)
+
+    def next_pulse(self, now: float, count: int = 1) -> float:
+        """The time for a check that is made at every ``count``-th pulse. All such checks share their wake-ups."""
+        period_s = count * self.pulse_s
+        return self._began_at + (floor((now + TIMER_STEP_S - self._began_at) / period_s) + 1) * period_s
+
+    async def pulses(self, count: int) -> None:
+        """Sleep until ``next_pulse``."""
+        now = self._clock()
+        await asyncio.sleep(self.next_pulse(now, count) - now + TIMER_STEP_S)
+
+    def start(self) -> None:
+        self._rings_at = inf
+        self._ring_by(self._clock() + TICK_S)
+
+    def close(self) -> None:
+        self._is_closed, self._rings_at = True, -inf
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _ring_by(self, at: float) -> None:
+        if at < self._rings_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._rings_at = at
+            self._timer = self._loop.call_later(at - self._clock(), self._ring)
+
+    def _ring(self) -> None:
+        now = self._clock()
+        late_s, self._rings_at, self._timer = max(0.0, now - self._rings_at), -inf, None
+        for note in self.on_ring:
+            note(now, late_s)
+        was_stirred, self.is_stirred = self.is_stirred, False
+        first = inf
+        for look, alarm in list(self._alarms.items()):
+            if was_stirred:
+                alarm.due = alarm.not_before
+            if alarm.due <= now and look in self._alarms:
+                alarm.not_before = now + alarm.spacing_s
+                alarm.due = max(self._call(look, now), alarm.not_before)
+            first = min(first, alarm.due)
+        if not self._is_closed:
+            self._rings_at = inf
+            self._ring_by(now + TICK_S if self.is_stirred else max(now + TICK_S, first + TIMER_STEP_S))
+
+    def _call(self, look: Look, now: float) -> float:
+        try:
+            return look(now)
+        except Exception as error:  # noqa: BLE001 - the other parts still need their looks
+            self._failed(getattr(look, "__qualname__", "look"), error)
+            return now
