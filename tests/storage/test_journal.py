@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,14 +16,14 @@ from zmesh.errors import JournalError, NetworkError
 from zmesh.storage import files
 from zmesh.storage import journal as journals
 from zmesh.storage.files import JournalLoss
-from zmesh.storage.journal import Journal
+from zmesh.storage.journal import Journal, wait_for
 from zmesh.storage.messages import MESSAGES_FILE, OutboxTable
 
 CHILD = """
 import sys
 from pathlib import Path
 from zmesh.errors import JournalError
-from zmesh.storage.journal import Journal
+from zmesh.storage.journal import Journal, wait_for
 from zmesh.storage.messages import MESSAGES_FILE
 try:
     Journal(Path(sys.argv[1]), MESSAGES_FILE).close()
@@ -135,15 +134,16 @@ def test_a_work_that_fails_undoes_only_itself(tmp_path: Path) -> None:
     assert undone_works(tmp_path / "j") == (["before", "after"], ["failed"])
 
 
-def test_without_savepoints_half_a_work_is_stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def attempt(self: Journal, function: Callable[[sqlite3.Connection], Any]) -> tuple[Any, Exception | None]:
-        try:
-            return function(self.connection), None
-        except ValueError as error:
-            return None, error
-
-    monkeypatch.setattr(Journal, "attempt", attempt)
-    assert undone_works(tmp_path / "j")[0] == ["before", "failed", "after"]
+def test_a_group_without_failures_needs_no_savepoints_and_an_atomic_task_no_transaction(tmp_path: Path) -> None:
+    statements: list[str] = []
+    with opened(tmp_path / "j") as journal:
+        settle(journal)
+        journal.connection.set_trace_callback(lambda text: statements.append(text.split()[0]))
+        journal.run(note("a"))
+        wait_for(lambda done: journal.submit(note("b"), done, is_atomic=True))
+        journal.connection.set_trace_callback(None)
+        assert notes(journal) == ["a", "b"]
+    assert statements == ["BEGIN", "INSERT", "COMMIT", "INSERT"]
 
 
 def test_rows_that_fail_together_are_stored_one_by_one(tmp_path: Path) -> None:

@@ -1,10 +1,11 @@
 """``Journal``: an SQLite file with one writing thread, which commits many tasks at once.
 
 An fsync costs as much as thousands of rows. So all tasks that are submitted during an fsync share the next transaction
-(group commit), while a single task is committed at once. Each task has its own savepoint, so a task that fails undoes
-only its own writes. Storing rows is the hot path: consecutive tasks that store rows in the same table are executed as
-one, as long as none of them fails. Tasks whose result is not urgent, such as deleting handled messages, are delayed
-briefly to share the fsync of the next task.
+(group commit), while a single task is committed at once. Each statement costs the thread the interpreter's lock, so
+there are as few as possible: consecutive tasks that store rows in the same table are executed as one, and a single task
+that writes with one statement needs no BEGIN and COMMIT. If a task fails, the group begins again with a savepoint for
+each task, so that a failure undoes only that task's own writes. Tasks whose result is not urgent, such as deleting
+handled messages, are delayed briefly to share the fsync of the next task.
 
 After a time without writes, the thread returns the file's free pages to the disk.
 
@@ -26,8 +27,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from itertools import chain, groupby
-from operator import attrgetter
+from itertools import chain
+from math import inf
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final, Generic, TypeVar
@@ -54,6 +55,8 @@ IDLE_S: Final = 0.03  # the longest delay of a task that may wait for others
 REST_S: Final = 1.0  # time without tasks before free pages are returned to the disk
 RETURNED_PAGES: Final = 256  # of 8 KiB, at once: a task that arrives meanwhile waits for some milliseconds
 FEW_PAGES: Final = 8  # the same on a full disk: the pages that move pass through the log
+# Then the log begins again, however short it is: to sync a file that grows takes twice as long as to overwrite it.
+LOGGED_COMMITS: Final = 128
 SMALL_BYTES: Final = 4096  # a command of this size may be one that deletes, so it may use the disk's headroom
 # These errors fail the whole transaction, whichever statement caused them.
 _OF_THE_DISK: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
@@ -96,6 +99,7 @@ class Journal:
         self._is_ending = False  # used by the journal's thread only
         # how long to wait for a task before ``_give_back``; None: there is nothing to return
         self._rest_s: float | None = REST_S
+        self._checkpoint_at = LOGGED_COMMITS
         self._copies: deque[JournalCopy] = deque()
         self._scrubs: deque[tuple[bool, Done[None]]] = deque()
         self._new_losses: list[JournalLoss] = []  # of the tasks in the present transaction
@@ -117,13 +121,15 @@ class Journal:
         *,
         settled: Settled | None = None,
         may_wait: bool = False,
+        is_atomic: bool = False,
     ) -> None:
         """Execute ``work`` in the next transaction. Raises ``JournalError`` once the journal is closed.
 
         With ``may_wait`` the task waits up to ``IDLE_S`` for another one, to share its transaction. ``settled`` is
-        called on the journal's own thread, before any later task begins.
+        called on the journal's own thread, before any later task begins. ``is_atomic`` promises that at most one
+        statement of ``work`` changes anything, and that nothing fails after it.
         """
-        self._put(JournalTask(work, done, settled=settled, may_wait=may_wait))
+        self._put(JournalTask(work, done, settled=settled, may_wait=may_wait, is_atomic=is_atomic))
 
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None:
         """Call ``sink`` with ``rows`` in the next transaction, together with the rows of other calls for the same sink.
@@ -244,6 +250,10 @@ class Journal:
         if group:
             self.commit(group)
             self._rest_s = REST_S
+            if self.commits >= self._checkpoint_at:
+                self._checkpoint_at = self.commits + LOGGED_COMMITS
+                with suppress(sqlite3.Error):  # a full disk, for example: the log keeps its pages
+                    self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         elif not self._is_ending:
             self._rest_s = 0 if self._give_back() else None
 
@@ -376,10 +386,12 @@ class Journal:
         """Give each task its value or its error. Returns False if all have failed because the disk is full."""
         self._new_losses, self._has_claimed = [], False
         try:
-            self.connection.execute("BEGIN IMMEDIATE")
-            for _, tasks in groupby(group, key=attrgetter("sink")):
-                self._do(list(tasks))
-            self.connection.execute("COMMIT")
+            if len(group) == 1 and group[0].is_atomic:
+                group[0].value, group[0].error = self._execute(group[0]), None
+            else:
+                self.connection.execute("BEGIN IMMEDIATE")
+                self._execute_all(group)
+                self.connection.execute("COMMIT")
             self.commits += 1
         except Exception as error:  # noqa: BLE001  # handed to all submitters; the thread continues
             self.commits_failed += 1
@@ -399,38 +411,52 @@ class Journal:
         except sqlite3.Error:
             self.commits_failed += 1  # the next BEGIN fails too, and leads here again
 
-    def _do(self, tasks: list[JournalTask[Any]]) -> None:
-        """Execute all tasks for one sink together. If that fails, or there is no sink, execute each by itself."""
-        sink = tasks[0].sink
-        if sink is not None and len(tasks) > 1:
-            rows = [row for task in tasks for row in task.rows]
-            if self.attempt(partial(self._store, sink, rows))[1] is None:
+    def _execute_all(self, group: list[JournalTask[Any]]) -> None:
+        """Execute tasks without savepoints, and those of one sink together. If one fails, begin again with care."""
+        tasks: list[JournalTask[Any]] = []
+        try:
+            for tasks in _by_sink(group):
+                value = self._execute(*tasks)
                 for task in tasks:
-                    task.error = None  # that of an earlier try
-                return
-        for task in tasks:
-            function = task.function if task.sink is None else partial(self._store, task.sink, task.rows)
-            task.value, task.error = self.attempt(function)
+                    task.value, task.error = value, None
+        except Exception as error:  # noqa: BLE001  # handed to the submitter
+            failure = self._of_task(error)
+        else:
+            return
+        self.connection.execute("ROLLBACK")
+        self.connection.execute("BEGIN IMMEDIATE")
+        self._new_losses = []
+        for task in group:
+            task.value, task.error = (None, failure) if tasks == [task] else self._attempt(task)
 
-    def _store(self, sink: Sink, rows: Sequence[Row], connection: sqlite3.Connection) -> None:
+    def _execute(self, task: JournalTask[T], *of_same_sink: JournalTask[Any]) -> T | None:
+        if task.sink is None:
+            return task.function(self.connection)
+        rows = [row for each in (task, *of_same_sink) for row in each.rows]
         self._claim(sum([len(head) + len(payload) for _, head, payload in rows]), may_use_headroom=False)
-        sink(connection, rows)
+        task.sink(self.connection, rows)
+        return None
 
-    def attempt(self, function: Callable[[sqlite3.Connection], T]) -> tuple[T | None, Exception | None]:
-        """Return the result, or the error after undoing the work. Raises errors that end the whole transaction."""
+    def _attempt(self, task: JournalTask[T]) -> tuple[T | None, Exception | None]:
+        """Return the result, or the error after undoing the work."""
         known = len(self._new_losses)
         self.connection.execute("SAVEPOINT work")
         try:
-            value = function(self.connection)
-        except Exception as error:  # handed to the submitter
-            if not self.connection.in_transaction or _code(error) in _OF_THE_DISK:
-                raise
+            value = self._execute(task)
+        except Exception as error:  # noqa: BLE001  # handed to the submitter
+            failure = self._of_task(error)
             self.connection.execute("ROLLBACK TO work")
             self.connection.execute("RELEASE work")
             del self._new_losses[known:]
-            return None, explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+            return None, failure
         self.connection.execute("RELEASE work")
         return value, None
+
+    def _of_task(self, error: Exception) -> Exception:
+        """The error for the submitter of a task that has failed. Raises errors that end the whole transaction."""
+        if not self.connection.in_transaction or _code(error) in _OF_THE_DISK:
+            raise error
+        return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
 
     def tell(self, group: list[JournalTask[Any]]) -> None:
         losses, self._new_losses = self._new_losses, []
@@ -548,6 +574,17 @@ def _nothing(connection: sqlite3.Connection) -> None:
     """The function of a task that has rows instead."""
 
 
+def _by_sink(group: list[JournalTask[Any]]) -> list[list[JournalTask[Any]]]:
+    """The tasks one by one, except that consecutive ones of the same sink are together."""
+    parts: list[list[JournalTask[Any]]] = []
+    for task in group:
+        if parts and task.sink is not None and task.sink == parts[-1][0].sink:
+            parts[-1].append(task)
+        else:
+            parts.append([task])
+    return parts
+
+
 def _code(error: Exception) -> int:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
@@ -559,7 +596,7 @@ class JournalTask(Generic[T]):
     journal runs callbacks.
     """
 
-    __slots__ = ("done", "error", "function", "may_wait", "rows", "settled", "sink", "value")
+    __slots__ = ("done", "error", "function", "is_atomic", "may_wait", "rows", "settled", "sink", "value")
 
     def __init__(
         self,
@@ -570,8 +607,10 @@ class JournalTask(Generic[T]):
         rows: Sequence[Row] = (),
         settled: Settled | None = None,
         may_wait: bool = False,
+        is_atomic: bool = False,
     ) -> None:
         self.function = function
+        self.is_atomic = is_atomic
         self.may_wait = may_wait
         self.sink = sink
         self.rows = rows
@@ -610,14 +649,18 @@ class DependentWrites:
         self._journal = journal
         self._lock = threading.Lock()  # for ``_waiting``: tasks may be submitted on one thread and reported on another
         self._waiting = 0
-        self._is_broken = False
+        self._number = 0  # of the last task
+        self._failed: float = inf  # the number of the first task that has failed; those before it may be executed again
 
-    def submit(self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None) -> None:
+    def submit(
+        self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, is_atomic: bool = False
+    ) -> None:
         """Like ``Journal.submit``."""
         with self._lock:
-            if self._waiting == 0:  # none is queued, so the journal's thread does not read the flag
-                self._is_broken = False
+            if self._waiting == 0:  # none is queued, so the journal's thread does not read this
+                self._failed = inf
             self._waiting += 1
+            number = self._number = self._number + 1
 
         def told(value: T | None, error: Exception | None) -> None:
             with self._lock:
@@ -625,21 +668,22 @@ class DependentWrites:
             if done is not None:
                 done(value, error)
 
-        self._journal.submit(lambda connection: self._do(work, connection), told, settled=self._settle)
+        self._journal.submit(partial(self._do, number, work), told, settled=self._settle, is_atomic=is_atomic)
 
-    def _do(self, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
-        if self._is_broken:
+    def _do(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
+        if number > self._failed:
             raise JournalError("an earlier write has failed, and this one depends on it: store both again")
         try:
             return work(connection)
         except Exception as error:
             # For later tasks in the same transaction. An error of the disk ends that, and it may be tried again.
-            self._is_broken = _code(error) not in _OF_THE_DISK
+            if _code(error) not in _OF_THE_DISK:
+                self._failed = number
             raise
 
     def _settle(self, error: Exception | None) -> None:
         if error is not None:
-            self._is_broken = True
+            self._failed = 0
 
 
 ROWS_A_STATEMENT: Final = (256, 64, 16, 4, 1)  # few enough for SQLite to keep them all prepared

@@ -47,6 +47,7 @@ class RaftLog:
         self._chain = DependentWrites(journal)
         self.snapshots = SnapshotTable(journal, self._submit_alone, (1, 2))
         self.incoming = SnapshotTable(journal, self._submit, (3, 4))
+        self._last_row: tuple[int, bytes, int] | None = None  # of the last write: position, head, the index after it
         self.damage = journal.run(lambda connection: read_marks(connection, 1)).get(_WHOLE, "")
 
     @property
@@ -72,6 +73,10 @@ class RaftLog:
         are_in_order = all(one.end == later.first for one, later in pairwise(entries))
         check(are_in_order and all(stretch.payloads for stretch in entries), "entries in the order of their indexes")
         rows = rows_of_entries(entries)
+        is_plain = len(rows) == 1 and hard_state is None and not truncate_from
+        last = self._last_row if is_plain and self._last_row and self._last_row[2] == rows[0][0] else None
+        if rows:
+            self._last_row = rows[-1][0], rows[-1][1], entries[-1].end
 
         def write(connection: sqlite3.Connection) -> None:
             if hard_state is not None:
@@ -79,10 +84,11 @@ class RaftLog:
             if truncate_from:
                 truncate(connection, truncate_from)
             if rows:
-                self._journal.claim(sum(len(data) for _, _, data in rows), may_use_headroom=may_use_headroom)
-                append(connection, rows, _end_of_snapshot)
+                self._journal.claim(sum([len(data) for _, _, data in rows]), may_use_headroom=may_use_headroom)
+                if last is None or not connection.execute(_INSERT_BEHIND, (*rows[0], *last[:2])).rowcount:
+                    append(connection, rows, _end_of_snapshot)
 
-        self._submit(write, done)
+        self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_plain)
 
     def compact(self, index: int, done: Done[None] | None = None) -> None:
         """Delete the entries up to ``index`` that the snapshot contains, without hurry."""
@@ -217,6 +223,11 @@ ENTRIES_TABLE: Final = "CREATE TABLE entries (position INTEGER PRIMARY KEY, head
 _HEAD: Final = struct.Struct("<QBII")
 _COVERED: Final = struct.Struct("<QQBI")
 _INSERT: Final = BulkStatement("INSERT INTO entries VALUES ", "(?, ?, ?)")
+# a row, if the log ends with the one that has this position and head: nearly every write is this statement alone
+_INSERT_BEHIND: Final = (
+    "INSERT INTO entries SELECT ?, ?, ? "
+    "WHERE (SELECT position, head FROM entries ORDER BY position DESC LIMIT 1) = (?, ?)"
+)
 _BEFORE: Final = "SELECT * FROM entries WHERE position < ? ORDER BY position DESC LIMIT 1"
 _SIZE_BYTES: Final = 4
 

@@ -215,8 +215,8 @@ def test_after_a_split_vote_there_is_another_election() -> None:
 # -- P 5.3: the log ----------------------------------------------------------------------------------------------------
 
 
-def test_entries_go_to_all_at_once_while_the_leader_writes_its_own() -> None:
-    group = Group("abc")
+def test_entries_go_to_a_majority_at_once_while_the_leader_writes_its_own() -> None:
+    group = Group("abcde")
     group.elect("a")
     group.write("a", "x", "y")
     kinds = [(to, type(what)) for to, _, what in group.waiting]
@@ -224,6 +224,29 @@ def test_entries_go_to_all_at_once_while_the_leader_writes_its_own() -> None:
     messages = [what for _, _, what in group.waiting[:2]]
     assert messages[0] is messages[1], "to be encoded once"
     assert messages[0].runs == entries(1, b"x", b"y")
+
+
+def test_spare_followers_get_the_entries_of_some_milliseconds_together() -> None:
+    group = Group("abc")
+    group.elect("a")
+    for command in "xyz":
+        group.write("a", command)
+        group.run()
+    assert group.members["a"].applied == [b"x", b"y", b"z"]
+    group.time_out("a")
+    assert group.now <= 2.0 + 0.003
+    assert [what.runs for to, _, what in group.waiting if to == "c"] == [entries(1, b"x", b"y", b"z")]
+
+
+def test_a_silent_follower_delays_one_write_and_becomes_a_spare() -> None:
+    group = Group("abc")
+    group.elect("a")
+    group.cut = {"b": None}
+    group.write("a", "x")
+    group.pass_time(0.003)
+    group.write("a", "y")
+    group.run()
+    assert group.members["a"].applied == [b"x", b"y"]
 
 
 def test_an_entry_is_committed_when_a_majority_has_it_on_its_disks() -> None:
@@ -241,6 +264,7 @@ def test_followers_can_commit_without_the_leaders_disk() -> None:
     group = Group("abc")
     raft = group.elect("a")
     group.write("a", "x")
+    group.time_out("a")
     group.run(lambda to, sender, _: (to, sender) != ("a", DISK))
     assert raft.status(0.0).commit == 2
 

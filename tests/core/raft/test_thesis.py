@@ -117,7 +117,7 @@ def test_a_learner_gets_the_log_and_decides_nothing() -> None:
     raft = group.elect("a")
     group.cut = {"b": None, "c": None}
     group.write("a", "x")
-    group.run()
+    group.pass_time(0.01)
     assert raft.status(0.0).commit == 1
     assert group.rafts["d"].status(0.0).last_index == 2
     group.cut = {}

@@ -52,7 +52,8 @@ class Leader:
         self._update_peers(now)
         self.first_index = replica.log.last_index + 1  # of this term
         self._heartbeat_at = now + replica.settings.heartbeat_s
-        self._commit_notice_at: float | None = None  # when to tell followers the commit index
+        self._catch_up_at: float | None = None  # when to send all peers the entries and the commit index that they lack
+        self._released = 0  # spare peers get the log up to here
         self._successor = ""  # the next leader,
         self._successor_until = 0.0  # if it has the whole log by then
         replica.append(replica.term, EntryKind.NO_OP, [b""])
@@ -60,12 +61,13 @@ class Leader:
 
     @property
     def deadline(self) -> float:
-        return self._heartbeat_at if self._commit_notice_at is None else min(self._heartbeat_at, self._commit_notice_at)
+        return self._heartbeat_at if self._catch_up_at is None else min(self._heartbeat_at, self._catch_up_at)
 
     def handle_timeout(self, now: float) -> None:
         """Send heartbeats. Give up leading after as long without a majority as followers wait before an election."""
-        if self._commit_notice_at is not None and now >= self._commit_notice_at:
-            self._commit_notice_at = None
+        if self._catch_up_at is not None and now >= self._catch_up_at:
+            self._catch_up_at = None
+            self._replicate()
             self._tell_commit()
         if now < self._heartbeat_at:
             return
@@ -91,13 +93,33 @@ class Leader:
         is_staying = not self._successor and replica.configuration.is_voter(replica.name)
         return is_staying and self._uncommitted_bytes <= replica.settings.max_uncommitted_bytes
 
-    def propose(self, payloads: list[bytes]) -> range:
-        """Append commands to the log and send them. Returns their indexes."""
+    def propose(self, now: float, payloads: list[bytes]) -> range:
+        """Append commands to the log, and send them to as many voters as a majority needs. Returns their indexes.
+
+        The spare peers get all new commands together, within ``catch_up_s``. That saves them most of their writes.
+        """
         first = self.replica.log.last_index + 1
         self.replica.append(self.replica.term, EntryKind.COMMAND, payloads)
         self._uncommitted_bytes += sum(map(len, payloads))
-        self._replicate()
+        self._choose_spares()
+        for peer in self.peers.values():
+            self._replicate_to(peer)
+        if self.peers:
+            self._catch_up_soon(now)
         return range(first, first + len(payloads))
+
+    def _choose_spares(self) -> None:
+        """The voters with most of the log are needed, so one that is slow or gone becomes a spare by itself."""
+        configuration = self.replica.configuration
+        needed = len(configuration.voters) // 2
+        for peer in sorted(self.peers.values(), key=lambda peer: (-peer.match, peer.is_spare)):
+            is_needed = needed > 0 and peer.name in configuration.voters
+            needed -= is_needed
+            peer.is_spare = not is_needed and not configuration.outgoing
+
+    def _catch_up_soon(self, now: float) -> None:
+        if self._catch_up_at is None:
+            self._catch_up_at = now + self.replica.settings.catch_up_s
 
     @property
     def has_committed(self) -> bool:
@@ -116,21 +138,23 @@ class Leader:
         if reached <= replica.commit or reached < self.first_index:
             return
         self._uncommitted_bytes = max(self._uncommitted_bytes - replica.commit_to(reached), 0)
-        if self._commit_notice_at is None:
-            self._commit_notice_at = now + replica.settings.commit_notice_s
+        if self.peers:
+            self._catch_up_soon(now)
         self._finish_change(now)
         self._confirm_leadership()
 
     # -- sending the log -----------------------------------------------------------------------------------------------
 
     def _replicate(self) -> None:
+        self._released = self.replica.log.last_index
         for peer in self.peers.values():
             self._replicate_to(peer)
 
     def _replicate_to(self, peer: Peer) -> None:
         """Send the entries that a peer lacks, within its window."""
         replica, log = self.replica, self.replica.log
-        while peer.next <= log.last_index and peer.has_room(replica.settings.window_messages):
+        last = self._released if peer.is_spare else log.last_index
+        while peer.next <= last and peer.has_room(replica.settings.window_messages):
             if peer.next <= log.base_index:
                 peer.send_snapshot(replica.snapshot)
                 self._continue_snapshot(peer.heard_at, peer)
@@ -371,6 +395,7 @@ class Leader:
     def transfer(self, now: float, successor: str) -> None:
         """Hand over to another voter as soon as it has the whole log. Until then no proposals are accepted."""
         self._successor, self._successor_until = successor, now + self.replica.settings.election_timeout_s[0]
+        self._replicate()
         self._hand_over()
 
     def most_advanced(self) -> str:
@@ -402,6 +427,7 @@ class Peer:
         "heard_at",
         "in_flight",
         "is_probed",
+        "is_spare",
         "leaves_at",
         "match",
         "name",
@@ -424,6 +450,7 @@ class Peer:
         self.heard_at = now
         self.state = PeerState.PROBE
         self.is_probed = False  # a message is unanswered
+        self.is_spare = False  # a majority does not need it, so new commands may wait for it
         self.in_flight: deque[int] = deque()  # the last index of each message with entries
         self.point: SnapshotPoint | None = None  # the snapshot that is being sent to it,
         self.piece = 0  # its next piece,

@@ -86,7 +86,7 @@ class Raft:
         role = self._role
         if not payloads or not isinstance(role, Leader) or not role.accepts_proposals:
             return range(0), []
-        return role.propose(list(payloads)), self._finish(now)
+        return role.propose(now, list(payloads)), self._finish(now)
 
     def read(self, now: float) -> tuple[int, list[RaftEffect]]:
         """Begin a read that sees everything acknowledged before it. Returns its ticket; 0 if this node does not lead.

@@ -394,7 +394,8 @@ class RaftSettings(Struct, frozen=True):
     # the same after the leader's process has ended; doubled each time
     urgent_timeout_s: tuple[float, float] = (0.01, 0.05)
     heartbeat_s: float = 0.2
-    commit_notice_s: float = 0.02  # after a commit, unless new entries have reported it before
+    # until followers that a majority does not need get new entries, and all hear of a commit unless entries report it
+    catch_up_s: float = 0.003
     disk_retry_s: float = 0.1  # after a failed write
     append_bytes: int = 63 * KIB  # of entries in one message, with their headers: one frame of the data plane
     window_messages: int = 64  # with entries, sent to one follower and unanswered
