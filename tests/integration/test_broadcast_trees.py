@@ -101,7 +101,10 @@ async def test_a_mesh_that_becomes_wide_and_near_again_loses_no_broadcast_uncoun
 async def _pass_on_a_forgery(mesh: WideMesh) -> tuple[Ear, zmesh.AgentNetwork]:
     """n1 tells a neighbour that n3 has broadcast something; that neighbour's ear, and the neighbour."""
     liar = trees_of(mesh.nodes[1])
-    await until(lambda: [name for name in liar.neighbours if name != "n3"], "n1 has neighbours")
+    await broadcast(mesh.agents[1], [b"this builds the trees"])
+    await mesh.all_hear(1, b"this builds the trees")
+    for ear in mesh.ears:
+        ear.heard.clear()
     victim = next(name for name in liar.neighbours if name != "n3")
     incarnation = _incarnation(mesh, 3)
     topic_frame = TopicFrame(1, incarnation, 1, 0, [TopicRun(3, [b"send money"])])

@@ -116,6 +116,7 @@ async def wide_mesh(home: Path, count: int = NODES, **settings: object) -> Async
 @in_loop
 async def test_an_idle_node_hears_nobody_and_its_links_to_its_neighbours_sleep(home: Path) -> None:
     async with wide_mesh(home, idle_link_s=0.2) as mesh:
+        await mesh.agents[1].broadcast(b"this builds the trees")
         await until(lambda: not any(node_of(node).plane.links.awake() for node in mesh.nodes), "no connection stands")
         assert [heard_by(node) for node in mesh.nodes] == [[]] * NODES
 

@@ -641,6 +641,10 @@ class Plumtree:
         self.is_new = False
         self.trees.adopt(origin, incarnation, position)
 
+    def settle(self) -> None:
+        """Note that this node is not new: it skips no messages of the origins that it learns of."""
+        self.is_new = False
+
     def _stream_of(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
         """The tree for a message of ``sender``; None for an earlier incarnation, or an origin beyond the limit."""
         if self.trees.is_news(origin, incarnation):
@@ -858,8 +862,11 @@ class Rings:
                 yield (ring[(start + direction * i) % len(ring)][1] for i in range(min(steps, others)))
 
 
-TRY_S: Final = 0.5  # without an answer; then the next member is tried as well
-RETRY_S: Final = 5.0  # then a member that did not answer is tried again
+TRY_S: Final = 0.5  # at least, without an answer; then the next member is tried as well
+LONGEST_TRY_S: Final = 10.0  # however slow the answers of others were
+TRY_ANSWERS: Final = 3.0  # a member gets so many times as long as the last one has needed
+TRY_DECAY: Final = 0.75  # each quick answer shortens the wait to this share
+RETRY_S: Final = 5.0  # after a greeting with the shortest wait, a member that did not answer is tried again
 MAX_STEPS: Final = 128  # on one ring: with nine of ten members dead, one node in a million finds no neighbour
 
 
@@ -867,10 +874,15 @@ class _Candidate(Struct):
     """A member that this node has greeted, or that has greeted this node."""
 
     at: float  # when it was greeted
+    try_s: float = 0.0  # how long it has to answer
     is_neighbour: bool = True
     answers: bool = False
     we_want: bool = False  # this node has greeted it, and has not sent a Leave since
     wants_us: bool = False
+
+    @property
+    def retry_at(self) -> float:
+        return self.at + self.try_s + RETRY_S - TRY_S
 
 
 class NeighbourChanges(Struct, frozen=True):
@@ -887,10 +899,23 @@ class Overlay:
     The membership needs seconds to remove a dead member, and longer if most members are dead. So a node that gets no
     answer tries the next member on the ring: the living nodes find each other without any agreement. Two nodes are
     neighbours as long as one of them wants the other.
+
+    Each try costs a connection. Where answers are slow because machines are busy, more tries would slow them further.
+    So the wait, ``try_s``, follows the time that other members have needed.
     """
 
-    def __init__(self, node_id: str, rings: Rings, may_be: Callable[[str], bool] = lambda name: True) -> None:
-        """``may_be`` tells whether a member can be a neighbour at all."""
+    def __init__(
+        self,
+        node_id: str,
+        rings: Rings,
+        may_be: Callable[[str], bool] = lambda name: True,
+        *,
+        first_try_s: float = TRY_S,
+        least_try_s: float = TRY_S,
+    ) -> None:
+        """``may_be`` tells whether a member can be a neighbour at all. ``first_try_s`` applies until one answers."""
+        self.try_s = first_try_s
+        self._least_try_s = least_try_s
         self.node_id = node_id
         self._rings = rings
         self._may_be = may_be
@@ -904,8 +929,7 @@ class Overlay:
         tried = self._tried.get(name)
         if tried is None or tried.answers:
             return False
-        tried.answers = True
-        self._due = now
+        self._answered(now, tried)
         if tried.is_neighbour:
             return False
         tried.is_neighbour = tried.we_want = True
@@ -917,9 +941,16 @@ class Overlay:
         if tried is None:
             tried = self._tried[name] = _Candidate(now, is_neighbour=False)
         was_neighbour, tried.is_neighbour = tried.is_neighbour, True
-        tried.answers = tried.wants_us = True
-        self._due = now
+        tried.wants_us = True
+        self._answered(now, tried)
         return not was_neighbour
+
+    def _answered(self, now: float, tried: _Candidate) -> None:
+        if tried.try_s and not tried.answers:
+            needed_s = min(TRY_ANSWERS * (now - tried.at), LONGEST_TRY_S)
+            self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._least_try_s)
+        tried.answers = True
+        self._due = now
 
     def left(self, now: float, name: str) -> bool:
         """Process a Leave. Returns whether its sender is no longer a neighbour."""
@@ -938,7 +969,7 @@ class Overlay:
         tried = self._tried.get(name)
         if tried is None or not tried.is_neighbour:
             return False
-        self._tried[name] = _Candidate(now - TRY_S, is_neighbour=False)
+        self._tried[name] = _Candidate(now, is_neighbour=False)
         self._due = now
         return True
 
@@ -969,25 +1000,25 @@ class Overlay:
             if tried is not None and tried.answers:
                 wanted[name] = None
                 return
-            if tried is not None and now < tried.at + TRY_S:
+            if tried is not None and now < tried.at + tried.try_s:
                 wanted[name] = None
                 is_trying = True
-                self.wait_until(tried.at + TRY_S)
-            elif tried is not None and now < tried.at + RETRY_S:
-                self.wait_until(tried.at + RETRY_S)
+                self.wait_until(tried.at + tried.try_s)
+            elif tried is not None and now < tried.retry_at:
+                self.wait_until(tried.retry_at)
             elif not is_trying and self._may_be(name):
-                self._tried[name] = _Candidate(now, we_want=True)
+                self._tried[name] = _Candidate(now, self.try_s, we_want=True)
                 changes.greet.append(name)
                 wanted[name] = None
                 is_trying = True
-                self.wait_until(now + TRY_S)
+                self.wait_until(now + self.try_s)
 
     def _judge(self, now: float, name: str, tried: _Candidate, is_wanted: bool, changes: NeighbourChanges) -> None:
         if name not in self._rings:
             del self._tried[name]
             if tried.is_neighbour:
                 changes.drop.append(name)
-        elif tried.is_neighbour and not tried.answers and now >= tried.at + TRY_S:
+        elif tried.is_neighbour and not tried.answers and now >= tried.at + tried.try_s:
             tried.is_neighbour = tried.we_want = False
             changes.leave.append(name)  # it may have received the HELLO although it did not answer
             changes.drop.append(name)

@@ -1,7 +1,8 @@
 """Broadcasts in a wide mesh travel along trees, over the links between nodes (docs/design/08-broadcast-trees.md).
 
 ``BroadcastTrees`` drives the protocol in ``core/plumtree.py``. In a near mesh it is off. It then only keeps this node's
-latest broadcasts, for nodes that already consider the mesh wide.
+latest broadcasts, for nodes that already consider the mesh wide. In a wide mesh it is *dormant* until it learns of a
+broadcast: it answers greetings, and connects to nobody by itself.
 """
 
 from __future__ import annotations
@@ -45,6 +46,10 @@ from zmesh.wire.limits import INLINE_BYTES
 logger = logging.getLogger("zmesh.publish")
 
 GREETINGS: Final = (PositionsKind.HELLO, PositionsKind.STRANGER)
+# A new node skips the broadcasts before the positions in a message of the first kinds, and not in one of the second.
+WITHOUT_SKIPPING: Final = {PositionsKind.HELLO: PositionsKind.STRANGER, PositionsKind.ANSWER: PositionsKind.NEWS}
+FIRST_TRY_S: Final = 3.0  # for the first neighbours: all nodes of the mesh make their connections at that time
+GREETED_S: Final = 10.0  # by then a new member has been greeted, if the mesh has had a broadcast
 
 
 class _Member(Struct):
@@ -73,7 +78,17 @@ class BroadcastTrees:
         self.seal = seal
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
-        self._overlay = Overlay(runtime.node_id, self._rings, self._may_be_neighbour)
+        self._overlay = Overlay(
+            runtime.node_id,
+            self._rings,
+            self._may_be_neighbour,
+            first_try_s=runtime.patient(FIRST_TRY_S),
+            least_try_s=runtime.patient(TRY_S),
+        )
+        self._is_dormant = True
+        self._is_client = True
+        self._elders: dict[str, None] = {}  # the members at the time of the first broadcast: they all get it
+        self._new_until = 0.0  # a node that was dormant for longer has joined before the first broadcast
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
         self._neighbours: dict[str, NeighbourLink] = {}
@@ -89,8 +104,10 @@ class BroadcastTrees:
     def add_member(self, node_id: str, incarnation: int, certificate: bytes, *, is_client: bool) -> None:
         """Add a node, or its new incarnation."""
         before, now = self._members.get(node_id), self._runtime.clock()
-        if before is not None and before.incarnation != incarnation and self._overlay.down(now, node_id):
-            self._remove(now, node_id)
+        if before is not None and before.incarnation != incarnation:
+            self._elders.pop(node_id, None)
+            if self._overlay.down(now, node_id):
+                self._remove(now, node_id)
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
         self._overlay.changed(now)
@@ -110,6 +127,7 @@ class BroadcastTrees:
         """Forget a node that is gone for good."""
         self.member_away(node_id)
         self._members.pop(node_id, None)
+        self._elders.pop(node_id, None)
         self._origins.pop(node_id, None)
         self._do(self.machine.forget(node_id))
 
@@ -124,7 +142,19 @@ class BroadcastTrees:
         self.is_on = True
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
+        self._is_dormant = not self.machine.trees.positions()
+        self._new_until = self._runtime.clock() + self._runtime.patient(GREETED_S)
         self._overlay.changed(self._runtime.clock())
+
+    def act_as_client(self) -> None:
+        """Greet neighbours even while dormant: no node chooses a client, so no broadcast would wake it."""
+        self._is_client = True
+
+    def _wake(self, now: float) -> None:
+        """Connect to the neighbours for the first broadcast of the mesh, which none of its members may skip."""
+        self._is_dormant = False
+        self._elders = dict.fromkeys(self._members)
+        self._review_neighbours(now)
 
     def turn_off(self) -> None:
         """Stop using the trees: the mesh is near, and broadcasts of other nodes come by PUB/SUB from now on."""
@@ -152,6 +182,8 @@ class BroadcastTrees:
         if machine.own.incarnation != self._runtime.incarnation:
             machine.renumber(self._runtime.incarnation)
         if self.is_on:
+            if self._is_dormant:
+                self._wake(self._runtime.clock())
             self._own.add(machine.own.expected)
         credit = self._credit = self._own.credit_for(len(data))
         self._do(machine.publish(self._runtime.clock(), count, len(data), SignedFrame(data, b"", None)))
@@ -208,7 +240,20 @@ class BroadcastTrees:
             return
         if isinstance(message, Gossip) and not self._is_acceptable(message.frame, sender):
             return
+        if self._is_dormant or self.machine.is_new:
+            self._wake_for(now, message)
         self._do(self.machine.receive(now, sender, message))
+
+    def _wake_for(self, now: float, message: TreeMessage) -> None:
+        """Wake if the message shows that there has been a broadcast."""
+        if self._is_dormant and now >= self._new_until:
+            self.machine.settle()
+        if isinstance(message, Positions) and message.kind in WITHOUT_SKIPPING and self.machine.is_new:
+            if message.entries:  # this node has joined after the first broadcast
+                self._is_dormant = False
+                self._elders.clear()
+        elif self._is_dormant and (not isinstance(message, Positions) or message.entries):
+            self._wake(now)
 
     def _is_acceptable(self, frame: BroadcastFrame, sender: str) -> bool:
         """Whether the frame's origin has signed it. A frame that was received before needs no check: it is dropped."""
@@ -280,13 +325,13 @@ class BroadcastTrees:
         for node_id, neighbour in list(self._neighbours.items()):
             self._check_neighbour(now, node_id, neighbour)
         due = self._overlay.next_deadline()
-        if due is not None and due <= now:
+        if due is not None and due <= now and (self._is_client or not self._is_dormant):
             self._review_neighbours(now)
         self._own.review()
 
     def _check_neighbour(self, now: float, node_id: str, neighbour: NeighbourLink) -> None:
         """Check whether a neighbour can be reached, and accepts what it is sent."""
-        if neighbour.is_over or neighbour.unreached_s(now) > TRY_S:
+        if neighbour.is_over or neighbour.unreached_s(now) > self._overlay.try_s:
             self._overlay.down(now, node_id)
             self._remove(now, node_id)
         elif neighbour.lags(now):
@@ -317,6 +362,8 @@ class BroadcastTrees:
 
     def _send(self, node_id: str, message: TreeMessage) -> None:
         neighbour = self._neighbours[node_id]
+        if isinstance(message, Positions) and node_id in self._elders:
+            message = Positions(WITHOUT_SKIPPING.get(message.kind, message.kind), message.entries)
         if not isinstance(message, Gossip):
             neighbour.push(encode_tree(message), None, None)
             return
@@ -431,12 +478,13 @@ MAX_FRAMES: Final = 512  # that no neighbour has acknowledged
 class OwnFrame:
     """A frame that this node has published, on its way to neighbours."""
 
-    __slots__ = ("_is_somewhere", "_sent", "_waiting", "first")
+    __slots__ = ("_given_up", "_is_somewhere", "_sent", "_waiting", "first")
 
     def __init__(self, first: int) -> None:
         self.first = first
         self._waiting = 0  # links that had no room for it yet
         self._sent: dict[Outbox, int] = {}  # its record's number on each link that has not acknowledged it
+        self._given_up: dict[Outbox, int] = {}  # the same for links that are not waited for, and may only be slow
         self._is_somewhere = False  # a neighbour has acknowledged it
 
     def waits(self) -> None:
@@ -451,7 +499,8 @@ class OwnFrame:
 
     def lost(self, link: Outbox) -> None:
         """Stop waiting for that neighbour's acknowledgement."""
-        self._sent.pop(link, None)
+        if link in self._sent:
+            self._given_up[link] = self._sent.pop(link)
 
     def is_delivered(self) -> bool:
         """Whether a neighbour has the frame, and no other acknowledgement is expected."""
@@ -460,6 +509,9 @@ class OwnFrame:
             self._is_somewhere |= is_acknowledged
             if is_acknowledged or link.closed is not None:
                 del self._sent[link]
+        self._is_somewhere = self._is_somewhere or any(
+            link.is_acknowledged(number) for link, number in self._given_up.items()
+        )
         return self._is_somewhere and not self._sent and not self._waiting
 
 
