@@ -17,6 +17,7 @@ import socket
 import struct
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Annotated, TypeVar
@@ -27,7 +28,7 @@ from msgspec.structs import replace
 from zmesh.config import parse_peer_address
 from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import MAX_HOSTS
-from zmesh.discovery.interfaces import list_addresses
+from zmesh.discovery.interfaces import InterfaceNews, list_addresses
 from zmesh.errors import ConfigurationError
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import look_up
@@ -39,6 +40,8 @@ ROUTABLE_IPV4, ROUTABLE_IPV6, SELF_ASSIGNED_IPV4, LINK_LOCAL_IPV6, LOOPBACK = ra
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 _WATCH_INTERVAL_S = 2.0  # reading the interface list takes about 0.2 ms
+_SETTLE_SHARE = 0.1  # of that interval: a link and its addresses change one after the other
+_QUIET_INTERVALS = 60  # between two readings without a notice, since a sandbox may accept the question and never answer
 MAX_KNOWN = 1024  # announcements of one kind that are stored
 OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")  # names of interfaces
 MAX_HOST_LENGTH = 255
@@ -108,14 +111,20 @@ def machine_id() -> str:
 
 
 async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[tuple[str, ...], None]:
-    """Yield the usable addresses each time they or the connected links change. Polls every ``interval_s`` seconds."""
-    known = (usable_addresses(), connected_addresses())
-    while True:
-        await asyncio.sleep(interval_s)
-        current = (usable_addresses(), connected_addresses())
-        if current != known:
-            known = current
-            yield tuple(current[0])
+    """Yield the usable addresses each time they or the connected links change, at most once within ``interval_s``.
+
+    Where the system announces no changes, this polls.
+    """
+    with closing(InterfaceNews()) as news:
+        known = (usable_addresses(), connected_addresses())
+        while True:
+            await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
+            await news.wait(interval_s * _QUIET_INTERVALS)
+            await asyncio.sleep(interval_s * _SETTLE_SHARE)
+            current = (usable_addresses(), connected_addresses())
+            if current != known:
+                known = current
+                yield tuple(current[0])
 
 
 def is_numeric(host: str) -> bool:

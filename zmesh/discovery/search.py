@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
@@ -105,8 +105,9 @@ class Candidates:
             ]
             for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
                 self.dial(node)
+            wait_s = SETTLE_S if len(strangers) > AT_ONCE else REVIEW_S
             with suppress(TimeoutError):
-                async with asyncio.timeout(SETTLE_S if len(strangers) > AT_ONCE else REVIEW_S):
+                async with asyncio.timeout(wait_s if len(self._listed) > len(self._dialled) else None):
                     await self._has_news.wait()
 
 
@@ -281,10 +282,11 @@ class Discovery:
             method.update()
 
     async def _watch_interfaces(self) -> None:
-        async for _ in watch_addresses():
-            hosts = advertised_hosts(self._listen_host, self._advertise)
-            if hosts != self._own.hosts:
-                self._change(replace(self._own, hosts=hosts))
-                self._hosts_changed(hosts)
-            if self._mdns is not None:
-                await self._mdns.update_hosts(hosts)
+        async with aclosing(watch_addresses()) as changes:
+            async for _ in changes:
+                hosts = advertised_hosts(self._listen_host, self._advertise)
+                if hosts != self._own.hosts:
+                    self._change(replace(self._own, hosts=hosts))
+                    self._hosts_changed(hosts)
+                if self._mdns is not None:
+                    await self._mdns.update_hosts(hosts)

@@ -53,6 +53,7 @@ class MeshInventory:
         self._certificates: dict[str, bytes] = {}  # by node that is here: the one that was noted
         self._to_ask: set[str] = set()  # holders of the authority that have news
         self._answering = 0
+        self._news = plane.runtime.alarms.news()
         self._questions = Questions(plane.runtime, plane.dispatcher, InventoryPage)
         plane.dispatcher.register_note(AskInventory, self._asked)
         plane.dispatcher.register_note(InventoryNews, lambda outbox, _: self._to_ask.add(outbox.origin.node_id))
@@ -158,8 +159,16 @@ class MeshInventory:
     async def keep(self) -> None:
         """Store contacts, and exchange news with the other holders of the authority. Runs until cancelled."""
         all_at, store_at, told = 0.0, 0.0, None
+        others: list[NodeRecord] = []
         while True:
+            if not others:  # else other processes may change the ledger, and nobody announces that
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(
+                        (min(all_at, store_at) if self._heard else all_at) - self._runtime.clock()
+                    ):
+                        await self._news.wait()
             await asyncio.sleep(REVIEW_S)
+            self._news.clear()
             if self._runtime.clock() >= all_at:
                 all_at = self._runtime.clock() + CONTACT_S
                 self._note_all()

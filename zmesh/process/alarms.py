@@ -15,11 +15,16 @@ from typing import Final
 from msgspec import Struct
 
 TICK_S: Final = 0.02  # the least time between two rings, and so the most by which a look is late
-PULSE_S: Final = 1.0  # between two checks of what nobody announces, such as a blocked loop; longer with slow heartbeats
+PULSE_S: Final = 1.0  # between two checks of what nobody announces, such as a blocked loop or a full disk
 TIMER_STEP_S: Final = 0.001  # uvloop rounds the times of timers to this
 
 # Gets the time, and returns that of its next call: ``now`` for as soon as possible, ``inf`` for after the next stir.
 Look = Callable[[float], float]
+
+
+def pulse_s(heartbeat_interval_s: float) -> float:
+    """A node that tells others of itself less often than each ``PULSE_S`` also checks itself less often."""
+    return max(PULSE_S, heartbeat_interval_s)
 
 
 def earliest(*times: float | None) -> float:
@@ -68,6 +73,17 @@ class Alarms:
         if not self.is_stirred:
             self.is_stirred = True
             self._ring_by(self._clock() + TICK_S)
+
+    def news(self) -> asyncio.Event:
+        """An event that is set after each stir, for a task that has nothing to do until something happens."""
+        event = asyncio.Event()
+
+        def tell(_now: float) -> float:
+            event.set()
+            return inf
+
+        self.add(tell)
+        return event
 
     def next_pulse(self, now: float, count: int = 1) -> float:
         """The time for a check that is made at every ``count``-th pulse. All such checks share their wake-ups."""
