@@ -463,6 +463,9 @@ def test_the_membership_protocol_goes_by_the_preset_whose_timings_are_used() -> 
         assert membership_settings(preset.timings).wide == preset.membership.wide
 
 
-def test_own_timings_apply_to_small_meshes_and_those_of_lan_to_large_ones() -> None:
+def test_own_timings_apply_to_small_meshes_and_to_large_ones_where_they_are_more_patient() -> None:
     chosen = membership_settings(Timings(0.3, 1.0, 5.0, forget_after_s=60.0))
-    assert chosen == MembershipSettings(near=HeartbeatTimings(0.3, 1.0, 5.0), forget_after_s=60.0)
+    near, wide = HeartbeatTimings(0.3, 1.0, 5.0), HeartbeatTimings(1.0, 1.7, 5.0)
+    assert chosen == MembershipSettings(near=near, wide=wide, forget_after_s=60.0)
+    slow = membership_settings(Timings(5.0, 30.0, 60.0))
+    assert (slow.wide, slow.takeover_s) == (HeartbeatTimings(5.0, 30.0, 60.0), 5.0 * chosen.takeover_s)

@@ -233,7 +233,10 @@ class Timings(Struct, frozen=True):
 
     The first three apply to meshes of up to 32 nodes. Larger meshes, and processes that are stopped while their machine
     still answers, have separate times in the preset. With your own ``Timings``, these are always the ``lan`` values,
-    even with preset="wan".
+    even with preset="wan", or your first three where these are longer.
+
+    A ``heartbeat_interval_s`` above 1 s slows the whole control plane by that factor: its waits for handshakes, answers
+    and further changes. That is for many nodes on few processors (docs/operate.md).
     """
 
     heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 a second is nothing on a LAN
@@ -246,6 +249,11 @@ class Timings(Struct, frozen=True):
     # The least time that a node waits for an answer from a peer or server before it goes on without it. With 0, each
     # wait has its own limit, mostly of 1 to 5 s.
     least_wait_s: float = 0.0
+
+
+def slowness_of(timings: Timings) -> float:
+    """The factor for the waits of the control plane, which are made for a heartbeat each second or more often."""
+    return max(1.0, timings.heartbeat_interval_s)
 
 
 def _check_timings(timings: Timings) -> None:
@@ -287,6 +295,8 @@ class MembershipSettings(Struct, frozen=True):
     takeover_s: float = 1.0  # how long each steward leaves a decision to the one before it
     batch_s: float = 0.05  # how long joins, leaves and changes wait, so that one view has several of them ...
     batch_max_s: float = 3.0  # ... and the longest wait while views follow each other quickly in a large mesh
+    crowd_quiet_s: float = 0.5  # many joins wait until no further one has arrived for so long
+    slowness: float = 1.0  # the factor for the protocol's other waits: see ``slowness_of``
     proposal_retry_s: float = 2.0
     hello_interval_s: float = 1.0  # while no member has admitted this node
     reunion_interval_s: float = 4.0  # between attempts to reach a removed member; half of it in large meshes
@@ -330,8 +340,22 @@ PRESETS: dict[str, Preset] = {
 
 def membership_settings(timings: Timings) -> MembershipSettings:
     """The membership protocol's settings for a node with these timings."""
-    preset = next((preset for preset in PRESETS.values() if preset.timings == timings), PRESETS["lan"])
-    return structs.replace(preset.membership, near=_heartbeats(timings), forget_after_s=timings.forget_after_s)
+    preset = next((preset for preset in PRESETS.values() if preset.timings == timings), None)
+    settings = preset.membership if preset is not None else _adapted(PRESETS["lan"].membership, timings)
+    return structs.replace(settings, near=_heartbeats(timings), forget_after_s=timings.forget_after_s)
+
+
+_SLOWED = (
+    "probe_wait_s ask_wait_s hold_s lossy_hold_s takeover_s batch_max_s crowd_quiet_s slowness proposal_retry_s "
+    "hello_interval_s reunion_interval_s"
+)
+
+
+def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettings:
+    """A large mesh is at least as patient as its user wants a small one to be."""
+    wide = HeartbeatTimings(*map(max, structs.astuple(settings.wide), structs.astuple(_heartbeats(timings))))
+    slowed = {name: getattr(settings, name) * slowness_of(timings) for name in _SLOWED.split()}
+    return structs.replace(settings, wide=wide, **slowed)
 
 
 # -- addresses ---------------------------------------------------------------------------------------------------------

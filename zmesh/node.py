@@ -514,6 +514,8 @@ class Node:
         self.plane.start()
         self.auditor.start()
         self.messenger.groups.start()
+        if self.config.client:
+            self.messenger.groups.trees.act_as_client()
         await self.durable.start()
         if self._shared is None:
             self._late_start = LateStart(self.plane, lambda: self.shared.channel)

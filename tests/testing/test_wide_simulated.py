@@ -9,6 +9,7 @@ import pytest
 
 from zmesh import Agent, AgentMessage, AgentNetwork, Receipt
 from zmesh.config import PRESETS, MembershipSettings, Preset
+from zmesh.core.membership import view
 from zmesh.testing import GroupsSnapshot, Place, Simulation, direct, inspect_node
 
 NODES = 12
@@ -32,14 +33,14 @@ class Mesh:
             self.simulation.start(f"n{number}", lambda place, n=number: self.main(place, n))
         self.count = count
 
-    async def main(self, place: Place, number: int) -> None:
+    async def main(self, place: Place, number: int, *, client: bool = False) -> None:
         heard: list[bytes] = []
         self.heard[number], self.work[number] = heard, []
 
         def hear(message: AgentMessage) -> None:
             heard.append(message.payload)
 
-        async with place.network as network:
+        async with AgentNetwork(place.network.config.with_changes(client=client), place.planes) as network:
             self.networks[number] = network
             self.agents[number] = await network.register_agent(number, handler=hear)
             while True:
@@ -113,6 +114,37 @@ def test_an_idle_node_is_subscribed_to_nobody_and_a_broadcast_comes_over_its_nei
         await mesh.do(5, lambda agent: delivered(agent.publish("nobody is in it", b"to nobody")))
         now = [mesh.groups(number).subscribed_to for number in range(1, NODES + 1)]
         assert now == [{}] * NODES, "who is in no group"
+
+    run(0, director)
+
+
+async def join(mesh: Mesh, number: int, *, client: bool = False) -> None:
+    mesh.simulation.start(f"n{number}", lambda place: mesh.main(place, number, client=client))
+    mesh.count = number
+    await mesh.complete()
+
+
+def test_trees_are_built_for_the_first_broadcast_which_all_members_get_and_no_later_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=1)))
+    monkeypatch.setattr(view, "RINGS", 1)  # so that a broadcast takes several hops
+    monkeypatch.setattr(view, "places", view.places.__wrapped__)
+
+    async def director(simulation: Simulation) -> None:
+        mesh = Mesh(simulation, 6)
+        await mesh.complete()
+        assert not any(inspect_node(network).links for network in mesh.networks.values())
+        await join(mesh, 7, client=True)
+        await asyncio.sleep(1.0)
+        assert sum(bool(mesh.groups(number).tree_neighbours) for number in range(1, 7)) <= 2, "those of the client"
+        await mesh.do(5, lambda agent: delivered(agent.broadcast(b"first")))
+        await mesh.all_have_heard([b"first"], range(1, 8), 5)
+        await join(mesh, 8)
+        await simulation.until(lambda: mesh.groups(8).tree_neighbours, 5.0, "it is greeted")
+        await mesh.do(5, lambda agent: delivered(agent.broadcast(b"second")))
+        await mesh.all_have_heard([b"second"], [8], 5)
+        assert mesh.lost() == 0
 
     run(0, director)
 

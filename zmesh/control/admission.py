@@ -25,6 +25,7 @@ from zmesh.transport.zeromq import (
     OK,
     REFUSED,
     RETRY,
+    SNDMORE_NOBLOCK,
     ZAP_DOMAINS,
     ZAP_ENDPOINT,
     ZAP_VERSION,
@@ -245,7 +246,9 @@ class ZapHandler:
                 self._incidents.report(IncidentKind.REFUSED_KEY, source=stranger.address, reason=reason)
 
     def _answer(self, request: tuple[bytes, bytes], status: bytes, user_id: bytes) -> None:
-        self.socket.send_multipart([request[0], b"", ZAP_VERSION, request[1], status, b"", user_id, b""])
+        for part in (request[0], b"", ZAP_VERSION, request[1], status, b"", user_id):
+            self.socket.send(part, SNDMORE_NOBLOCK)  # a ROUTER never waits
+        self.socket.send(b"")
 
     def _note_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
         if len(self._expelled) < MAX_STRANGERS:
@@ -253,7 +256,8 @@ class ZapHandler:
 
     def _answer_held(self, admitted: AdmittedNode) -> None:
         self._expelled.pop(admitted.curve_public, None)
-        self._settle([held for held in self._held if held.key == admitted.curve_public])
+        if self._held:
+            self._settle([held for held in self._held if held.key == admitted.curve_public])
 
     def _settle(self, settled: list[_HeldRequest]) -> None:
         for held in settled:

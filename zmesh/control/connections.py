@@ -31,6 +31,7 @@ from zmesh.transport.zeromq import (
     EVENTS,
     HANDSHAKE_MS,
     KEEPALIVE,
+    NOBLOCK,
     Connector,
     NoMoreFiles,
     SocketMonitor,
@@ -145,6 +146,14 @@ def _is_ready(watch: _WatchedSocket) -> bool:
     if isinstance(watch.watched, int):
         return True
     return bool(int(watch.watched.getsockopt(EVENTS)) & watch.interest)
+
+
+def receive_frames(source: zmq.Socket[bytes]) -> list[zmq.Frame]:
+    """As ``recv_multipart(copy=False)``, which takes several times as long, since it asks for options by enums."""
+    frames = [source.recv(copy=False)]
+    while frames[-1].more:
+        frames.append(source.recv(copy=False))
+    return frames
 
 
 # With ``IMMEDIATE`` set, ZeroMQ queues no frames for a peer without a connection. Otherwise they would reach the next
@@ -324,7 +333,7 @@ class ControlLinks:
     @staticmethod
     def _try_send(link: _Link, frame: bytes) -> bool:
         try:
-            link.dealer.send(frame, zmq.NOBLOCK)
+            link.dealer.send(frame, NOBLOCK)
         except zmq.Again:
             return False
         link.is_connected = True  # a later event also says so, but may come after another route was found
@@ -394,6 +403,7 @@ class Resolver:
 IDLE_S: Final = 30.0  # idle time after which a connection is closed; neighbours send every second
 MAX_WAITING: Final = 64  # frames for one node
 MAX_WAITERS: Final = 256  # nodes with waiting frames
+MAX_MACHINES: Final = 1024  # whose answering address is remembered
 
 
 class _Introduction(Struct, frozen=True):
@@ -406,7 +416,8 @@ class PeerRoutes:
 
     A member's signed statement has its hosts, port and key, but not which host answers. If it has only one address, we
     send there directly. Otherwise we first introduce ourselves to the node, which tries all its addresses at once.
-    Frames wait until a route is found.
+    Frames wait until a route is found. But if another node of its machine has the same addresses and has answered at
+    one, we *guess* that one, and introduce ourselves only if no connection can be made there.
 
     In a mesh of up to ``near_size`` members, routes to all members are found at once, so that no message has to wait.
     In a larger mesh this would take n introductions for each node, so a route is found when there is a message to send.
@@ -436,6 +447,8 @@ class PeerRoutes:
         self._introductions: dict[str, _Introduction] = {}  # the last one requested, by node
         self._waiting: dict[str, dict[str, bytes]] = {}
         self._sent_at: dict[str, float] = {}
+        self._answering: dict[tuple[str, tuple[str, ...]], str] = {}  # by machine and hosts: where a node answered last
+        self._guessed: dict[str, Contact] = {}  # nodes whose route is a guess
         self._rivals: set[str] = set()  # route keys of nodes that use a member's name: see ``key_of``
 
     def key_of(self, contact: Contact) -> str:
@@ -470,8 +483,27 @@ class PeerRoutes:
         admitted = self.allowed.by_name(key)  # None for a rival
         if is_member and admitted is not None and _has_one_address(to):
             self._use(to, ControlAddress(to.hosts[0], to.introduction_port + 1, admitted.curve_public))
-        else:
+        elif not (is_member and self._guess(to)):
             self._introduce_to(to)
+
+    def greeted_by(self, contact: Contact) -> None:
+        """Note that a node has introduced itself. It knows us then, so a guess of its route spares an introduction."""
+        if self._found.get(contact.node_id) != contact and self._guess(contact):
+            self._met.add(contact.node_id)
+
+    def _guess(self, to: Contact) -> bool:
+        host, admitted = self._answering.get((to.machine, to.hosts)), self.allowed.by_name(self.key_of(to))
+        last = self._introductions.get(to.node_id)
+        if host is None or admitted is None or (last is not None and last.contact == to):
+            return False
+        self._guessed[to.node_id] = to
+        self._use(to, ControlAddress(host, to.introduction_port + 1, admitted.curve_public))
+        return True
+
+    def unreached(self, node_id: str) -> None:
+        """Handle a connection that broke or cannot be established: a guess may have been wrong."""
+        if (contact := self._guessed.pop(node_id, None)) is not None:
+            self.doubt(contact)
 
     def note(self, to: Contact) -> None:
         """Note the contact of a member in a wide mesh.
@@ -485,6 +517,11 @@ class PeerRoutes:
         """Use the route from an introduction that the node has answered. A connection that is up stays as it is."""
         key = self.key_of(contact)
         self._met.add(key)
+        self._guessed.pop(key, None)
+        if contact.machine:
+            if len(self._answering) >= MAX_MACHINES:
+                self._answering.clear()
+            self._answering[contact.machine, contact.hosts] = route.host
         current = self.open_links.connected_route(key) if self._found.get(key) == contact else None
         self._use(contact, route if current is None or current.curve_public != route.curve_public else current)
 
@@ -502,7 +539,7 @@ class PeerRoutes:
         self.settled(node_id)
         self.open_links.close(node_id)
         self._met.discard(node_id)
-        for known in (self._found, self._sent_at, self._waiting):
+        for known in (self._found, self._guessed, self._sent_at, self._waiting):
             known.pop(node_id, None)
 
     def forget(self, node_id: str) -> None:
@@ -513,7 +550,7 @@ class PeerRoutes:
 
     def settled(self, node_id: str) -> None:
         """Forget the rivals for this name, since it is now decided which node has it."""
-        for key in [key for key in self._rivals if key.rpartition("#")[0] == node_id]:
+        for key in [key for key in self._rivals if key.rpartition("#")[0] == node_id] if self._rivals else ():
             self._rivals.discard(key)
             self.forget(key)
 

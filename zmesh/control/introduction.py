@@ -23,7 +23,7 @@ import zmq
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmesh.config import Timings, parse_peer_address
+from zmesh.config import Timings, parse_peer_address, slowness_of
 from zmesh.control.admission import AllowList
 from zmesh.control.connections import Reactor, Resolver, client_socket, is_literal, report_no_more_files
 from zmesh.control.members import Members
@@ -492,7 +492,7 @@ class Introductions:
         self.allowed = allowed
         self._incidents = incidents
         self._clock = clock
-        self._dialler = Dialler(timings.redial_interval_s, timings.redial_interval_max_s, random)
+        self._dialler = Dialler(timings.redial_interval_s, timings.redial_interval_max_s, random, slowness_of(timings))
         self._dials = Dials(
             context,
             identity,
@@ -572,7 +572,7 @@ class Introductions:
             return None
         self.allowed.admit(verified, request.certificate)
         self.completed += 1
-        self._members.greeted(contact)
+        self._members.greeted_by(contact)
         return Welcome(CONTROL_VERSION, self._members.record.certificate, self._members.own_contact)
 
     def _reject(self, contact: Contact, refusal: str) -> Rejection:

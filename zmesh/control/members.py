@@ -14,7 +14,7 @@ import zmq
 
 from zmesh.config import PORTS_PER_NODE, Timings, membership_settings
 from zmesh.control.admission import AdmittedNode, AllowList
-from zmesh.control.connections import GOODBYE_LINGER_MS, ControlLinks, PeerRoutes, PortProbes, Reactor
+from zmesh.control.connections import GOODBYE_LINGER_MS, ControlLinks, PeerRoutes, PortProbes, Reactor, receive_frames
 from zmesh.control.notices import ENDS, MemberNotices
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.machine import Membership
@@ -199,6 +199,7 @@ class Members:
         self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
         self._review_at = clock()
         self._contact_at = clock()
+        self._was_near = True  # at any time since the last review: only then do notices wait for routes
         self._noted_view = 0  # the digest of the view whose members were recorded last
         self._revoked = self.rulings.revoked()
         self._told_policy = self.rulings.policy_in_force()  # the process has read this one itself
@@ -248,7 +249,7 @@ class Members:
         for _ in range(FRAMES_PER_TURN):
             if not has_input(self._router):
                 return
-            self._receive(self._router.recv_multipart(copy=False))
+            self._receive(receive_frames(self._router))
 
     def _receive(self, frames: list[zmq.Frame]) -> None:
         sender = str(frames[-1].get("User-Id"))
@@ -326,8 +327,9 @@ class Members:
         is_news = view.is_near and view.digest != self._noted_view  # in a wide mesh this would be every second
         if self._contact_at <= now or is_news:
             self._note_contact(now)
-        for alive in self._notices.without_route():
-            if self.machine.view.is_near:
+        was_near, self._was_near = self._was_near, view.is_near
+        for alive in self._notices.without_route() if was_near or view.is_near else ():
+            if view.is_near:
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
         self._routes.review()
@@ -351,8 +353,13 @@ class Members:
 
     # -- introductions, and events of this node ----------------------------------------------------------------------
 
-    def greeted(self, contact: Contact) -> None:
+    def greeted_by(self, contact: Contact) -> None:
         """Handle a node that has introduced itself to us and was accepted."""
+        self._routes.greeted_by(contact)
+        self._notices.settle(contact.node_id)
+        self._meet(contact)
+
+    def _meet(self, contact: Contact) -> None:
         if contact.node_id not in self.machine.view.members:
             self.strangers[contact.node_id] = self._clock()
         self._do(self.machine.meet(self._clock(), contact))
@@ -365,7 +372,7 @@ class Members:
         self._routes.met(contact, route)
         self._incidents.end(IncidentKind.ONE_SIDED, source=contact.node_id)
         self._notices.settle(contact.node_id)
-        self.greeted(contact)
+        self._meet(contact)
 
     def introduction_failed(self, node_id: str, reason: str) -> None:
         """Handle a node that has not answered at any of its addresses."""
@@ -395,6 +402,7 @@ class Members:
 
     def disconnected(self, node_id: str) -> None:
         """Handle a connection of either plane that broke or could not be established."""
+        self._routes.unreached(node_id)
         member = self.machine.view.members.get(node_id)
         near = self.machine.view.is_near  # in a wide mesh, all nodes would connect at once, mostly in vain
         if member is not None and node_id != self.record.node_id and (near or len(member.contact.hosts) > 1):
@@ -501,6 +509,10 @@ class Members:
         members = self.machine.view.members
         for effect in effects:
             match effect:
+                case NotifyMember():
+                    self._member_changed(effect)
+                case NotifyRecord():
+                    self._record_came(effect.alive, effect.record)
                 case SendToAll(to_all, message):
                     for to in to_all:
                         self._outgoing.send(to, message, is_member=to.node_id in members)
@@ -508,10 +520,6 @@ class Members:
                     self._outgoing.send(to, message, is_member=to.node_id in members)
                 case ProbePort(to):
                     self._probe_port(to.node_id)
-                case NotifyMember():
-                    self._member_changed(effect)
-                case NotifyRecord(alive, record):
-                    self._record_came(alive, record)
                 case _:
                     self._do_seldom(effect)
 
@@ -535,6 +543,7 @@ class Members:
 
     def _member_changed(self, change: NotifyMember) -> None:
         kind, alive = change.kind, change.alive
+        self._was_near |= self.machine.view.is_near
         node_id = alive.node_id
         if kind not in ENDS:
             is_new = self.strangers.pop(node_id, None) is None and not self.allowed.by_name(node_id)

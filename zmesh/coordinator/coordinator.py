@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -65,6 +66,7 @@ if TYPE_CHECKING:  # see ``zmesh/state/late.py``
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
+NOTICES_PER_TURN: Final = 128  # after these, the loop's other callbacks get their turn
 PARTING_GRACE_S: Final = 0.5
 PARTING_STEPS: Final = 5
 CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last acknowledgements need
@@ -101,6 +103,8 @@ class Coordinator:
         self._take_policy = take_policy
         self._note, self._partitions = note, partitions
         self._is_closed = False
+        self._notices: deque[ControlNotice] = deque()
+        self._is_called = False  # whether the loop is going to take them
         # by node: the timer that gives up or forgets an absent node
         self._removals: dict[str, asyncio.TimerHandle] = {}
         self._unreached: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
@@ -109,10 +113,27 @@ class Coordinator:
 
     def notify(self, notice: ControlNotice) -> None:
         """Handle a notice on the loop, in the order of the calls. Safe from any thread."""
+        self._notices.append(notice)
+        if self._is_called:
+            return
+        self._is_called = True
         try:
-            self._loop.call_soon_threadsafe(self._take, notice)
+            self._loop.call_soon_threadsafe(self._take_waiting)
         except RuntimeError:
+            self._notices.clear()
+            self._is_called = False
             logger.debug("the loop is closed; dropped %r", notice)
+
+    def _take_waiting(self) -> None:
+        """A new view brings a notice for each member. Waking the loop for each would cost more than handling it."""
+        try:
+            for _ in range(min(len(self._notices), NOTICES_PER_TURN)):
+                self._take(self._notices.popleft())
+        finally:
+            self._is_called = False  # before the check, or a notice that arrives in between would wait
+            if self._notices:
+                self._is_called = True
+                self._loop.call_soon(self._take_waiting)
 
     def close(self) -> None:
         """Cancel all timers, and ignore further notices, since they could open connections that nobody closes."""

@@ -198,7 +198,10 @@ class Dialler:
     does not answer delays no other.
     """
 
-    def __init__(self, redial_interval_s: float, redial_interval_max_s: float, random: random.Random) -> None:
+    def __init__(
+        self, redial_interval_s: float, redial_interval_max_s: float, random: random.Random, slowness: float = 1.0
+    ) -> None:
+        self._timeout_s = DIAL_TIMEOUT_S * slowness
         self._redial = Backoff(redial_interval_s, redial_interval_max_s)
         self._random = random
         self._targets: dict[_Key, _Target] = {}
@@ -320,7 +323,7 @@ class Dialler:
 
     def _open(self, target: _Target) -> None:
         target.is_waiting = False
-        target.deadline = self._now + DIAL_TIMEOUT_S
+        target.deadline = self._now + self._timeout_s
         target.reason = NO_ANSWER
         for host, port in target.addresses:
             self._last_dial += 1

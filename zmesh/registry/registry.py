@@ -450,6 +450,8 @@ class Registry:
         ``UsageError``.
         """
         _check_filters(capability, status)
+        if capability is not None and not self._directory.is_offered(capability):
+            return []  # at once: those who wait for it ask after each change
         found = [
             node.agent(record, self._heard(node))
             for node in self._nodes.values()
@@ -519,9 +521,12 @@ class Registry:
     async def wait_for_nodes(self, number: int, timeout_s: float = 10.0) -> None:
         """Wait until ``number`` nodes are active, this one included. Raises as ``wait_for_agent`` does."""
         _check_number("the number of nodes", number)
-        await self._wait(
-            lambda: len(self.nodes(NodeStatus.ACTIVE)) >= number, timeout_s, f"fewer than {number} nodes are active"
-        )
+
+        def are_there() -> bool:
+            nodes = self._nodes.values()
+            return len(nodes) >= number and sum(node.status is NodeStatus.ACTIVE for node in nodes) >= number
+
+        await self._wait(are_there, timeout_s, f"fewer than {number} nodes are active")
 
     async def _wait_aloud(self, condition: Callable[[], bool], timeout_s: float, complaint: str) -> None:
         """Wait for a condition. If this node has met no other one after ``SILENCE_S``, log that."""
@@ -724,7 +729,8 @@ class Registry:
         """Apply a change of the membership."""
         record = event.record
         node = self._nodes.get(record.node_id)
-        before = node.info(0) if node is not None else None
+        is_watched = self._events.is_watched
+        before = node.info(0) if node is not None and is_watched else None
         if node is None:
             node = self._nodes[record.node_id] = ListedNode(record, host, fingerprint)
         node.host, node.fingerprint = host or node.host, fingerprint or node.fingerprint
@@ -739,7 +745,9 @@ class Registry:
         node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
         if event.kind is MemberEventKind.LEFT:
             self.forget_agents(record.node_id)
-        if event.kind is not MemberEventKind.CHANGED or node.info(0) != before:  # else only its agents have changed
+        if not is_watched:
+            self._emit()
+        elif event.kind is not MemberEventKind.CHANGED or node.info(0) != before:  # else only its agents have changed
             self._emit(self._event(node, KIND_OF[event.kind], event.reason))
         if event.kind is not MemberEventKind.LEFT:
             self._replace_agents(node, record.agents, has_moved, has_restarted)

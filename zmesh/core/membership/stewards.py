@@ -68,7 +68,6 @@ LAST_TURN: Final = 4  # of nodes that are informed as a precaution: they act if 
 ENDED_SHARE: Final = 0.15
 SILENT_SHARE: Final = 0.6  # the same after they have answered that it is silent: the accused may still answer
 CROWD: Final = 4  # joins; a larger number waits until no further one arrives, and goes into one view
-CROWD_QUIET_S: Final = 0.5
 NEWCOMER_WAIT_S: Final = 0.01  # to collect joins and goodbyes in a near view; short, as a short program waits for it
 MAX_LIST: Final = 16_384
 COOLING: Final = Backoff(5.0, 80.0)  # how long a refuted accuser is ignored about that node
@@ -260,7 +259,7 @@ class ViewSteward:
         is_urgent = view.is_near and (self.left or not self.alive.keys() <= view.members.keys())
         due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s())
         if len(self.alive) > CROWD:
-            due = max(due, self._last_join_at + CROWD_QUIET_S)
+            due = max(due, self._last_join_at + settings.crowd_quiet_s)
         due = min(due, self._first_at + settings.batch_max_s)
         if len(self.alive) == len(self.conflicts) and self.conflicts and not self.left:
             due = max(due, min(conflict.until for conflict in self.conflicts.values()))

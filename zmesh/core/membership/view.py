@@ -180,6 +180,7 @@ MAX_STRANGERS = 256
 HISTORY = 8  # views; a node that missed more of them gets all members
 BATCH_MEMBERS: Final = 1000  # from this view size on, changes wait for up to ``batch_max_s``
 BATCH_LEAST: Final = 0.1  # smaller views wait for a proportional share of that, but at least this one
+RECENT_S: Final = 10.0  # each view within this time makes changes wait longer
 
 
 class MembershipState:
@@ -287,7 +288,7 @@ class MembershipState:
 
     def batch_wait_s(self) -> float:
         """How long to collect changes for one view: longer with each recent view."""
-        recent = sum(1 for at in self.installed_at if at > self.now - 10.0)
+        recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.slowness)
         wait: float = self.settings.batch_s * (2.0 if self.view.is_near else 4.0) ** recent
         return min(wait, self.settings.batch_max_s * min(max(len(self.view) / BATCH_MEMBERS, BATCH_LEAST), 1.0))
 
@@ -550,7 +551,7 @@ class RecordStore:
             if want is None or node_id in self._asked:  # the node has gone, or another hash was requested
                 continue
             self._asked[node_id] = None
-            want.deadline = self.state.now + PATIENCE.pause_s(want.attempt + 1)
+            want.deadline = self.state.now + PATIENCE.pause_s(want.attempt + 1) * self.state.settings.slowness
             self.due = min(self.due, want.deadline)
             want.asked = self.whom_to_ask(node_id, want)
             asked.setdefault(want.asked, []).append((node_id, want.record_hash))
@@ -588,18 +589,20 @@ class RecordStore:
     def on_request(self, sender: str, request: RecordRequest) -> None:
         """Send the requested records that are here now, and those on their way later. Report the others as missing."""
         answer: list[tuple[str, bytes]] = []
+        size = 0
         for node_id, record_hash in request.wanted:
             want = self.wants.get(node_id)
             found_hash, found = self.records.get(node_id, (b"", b""))
             if found_hash == record_hash:
                 answer.append((node_id, found))
+                size += len(found)
             elif want is not None and want.record_hash == record_hash and self.may_wait(sender, want):
                 want.waiting[sender] = None
             else:
                 answer.append((node_id, b""))
-            if sum(len(record) for _, record in answer) >= ANSWER_BYTES:
+            if size >= ANSWER_BYTES:
                 self.state.send(sender, Records(tuple(answer)))
-                answer = []
+                answer, size = [], 0
         if answer:
             self.state.send(sender, Records(tuple(answer)))
 
@@ -699,7 +702,7 @@ class ViewExchange:
             return  # it cannot be asked, so there is no answer to wait for
         is_alone = len(state.view) == 1  # its request to join gets no other answer than this one
         patience_s = PULL_PATIENCE_S if self._pulled == digest else 0.0 if is_alone else PULL_PATIENCE_S / 4
-        if self._pulled is not None and state.now - self._pulled_at < patience_s:
+        if self._pulled is not None and state.now - self._pulled_at < patience_s * state.settings.slowness:
             return
         self._pulled, self._pulled_at = digest, state.now
         is_member = sender in state.view.members

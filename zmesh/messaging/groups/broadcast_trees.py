@@ -7,6 +7,7 @@ broadcast: it answers greetings, and connects to nobody by itself.
 
 from __future__ import annotations
 
+from zmesh.process.alarms import earliest
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -86,7 +87,7 @@ class BroadcastTrees:
             least_try_s=runtime.patient(TRY_S),
         )
         self._is_dormant = True
-        self._is_client = True
+        self._is_client = False
         self._elders: dict[str, None] = {}  # the members at the time of the first broadcast: they all get it
         self._new_until = 0.0  # a node that was dormant for longer has joined before the first broadcast
         self._newcomers = Newcomers(runtime)
@@ -108,6 +109,8 @@ class BroadcastTrees:
             self._elders.pop(node_id, None)
             if self._overlay.down(now, node_id):
                 self._remove(now, node_id)
+        if self._elders and node_id not in self._elders:
+            self.machine.settle()  # so that it tells the newcomer where to begin
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
         self._overlay.changed(now)
@@ -316,18 +319,24 @@ class BroadcastTrees:
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float) -> float:
+        """Returns when to call this again."""
         due = self.machine.next_deadline()
         if due is not None and due <= now:
             self._do(self.machine.handle_timeout(now))
         if not self.is_on:
-            return
+            return earliest(self.machine.next_deadline())
         for node_id, neighbour in list(self._neighbours.items()):
             self._check_neighbour(now, node_id, neighbour)
-        due = self._overlay.next_deadline()
-        if due is not None and due <= now and (self._is_client or not self._is_dormant):
+        if (due := self._neighbours_due()) is not None and due <= now:
             self._review_neighbours(now)
         self._own.review()
+        if any(neighbour.is_in_doubt for neighbour in self._neighbours.values()):
+            return now
+        return earliest(self.machine.next_deadline(), self._neighbours_due())
+
+    def _neighbours_due(self) -> float | None:
+        return self._overlay.next_deadline() if self._is_client or not self._is_dormant else None
 
     def _check_neighbour(self, now: float, node_id: str, neighbour: NeighbourLink) -> None:
         """Check whether a neighbour can be reached, and accepts what it is sent."""
@@ -643,6 +652,11 @@ class NeighbourLink:
     def is_over(self) -> bool:
         """Whether the session has ended: what was sent last may be lost."""
         return self.link.closed is not None
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the neighbour may turn out to lag, or to be out of reach, by the mere passing of time."""
+        return self._is_busy or self.is_held_back or self.link.is_seeking
 
     def lags(self, now: float) -> bool:
         """Whether messages wait, and the neighbour has accepted none for too long."""
