@@ -244,3 +244,9 @@ def test_gateway(rows_of: Any) -> None:
 def test_a_group_at_the_gateway(rows_of):
     rows = rows_of("gateway.py", "--clients", 40, "--case", "group/40", "--scale", 0.05, "--loop", "asyncio")
     assert min(row["value"] for row in rows if row["metric"] == "messages_per_second") > 0
+
+
+@pytest.mark.slow
+def test_whole_nodes(rows_of: Any) -> None:
+    rows = rows_of("whole_nodes.py", "--case", "thousand", "--nodes", 4)
+    assert {row["metric"]: row["value"] for row in rows}["healthy_removed"] == 0

@@ -7,7 +7,6 @@ broadcast: it answers greetings, and connects to nobody by itself.
 
 from __future__ import annotations
 
-from zmesh.process.alarms import earliest
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -40,6 +39,7 @@ from zmesh.messaging.link import Link, LinkTable
 from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.process.alarms import earliest
 from zmesh.wire.control import LeaveTree, SignedFrame, decode_tree, encode_tree
 from zmesh.wire.data import Kind, Run, terms_of
 from zmesh.wire.limits import INLINE_BYTES

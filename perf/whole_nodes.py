@@ -1,0 +1,170 @@
+"""What whole nodes cost on one machine: at rest, when many start at once, and a thousand of them.
+
+Run: ``python perf/whole_nodes.py --case join/60 --runs 1``. Each node is an ``AgentNetwork`` with its own keys and an
+agent. They have a process each and the default timings, except in the case ``thousand``. They use no Unix sockets, as
+if each had a machine of its own; with ``--ordinary`` they do, and listen on all interfaces. The clock of a join starts
+when the machines are enrolled and Python has imported zmesh. docs/figures.md has the figures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from _harness import OURS, Contender, Goal, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
+from _whole_mesh import HEARD, PATIENCE_S, Host, WholeMesh, enrolled
+
+import zmesh
+
+GOALS: Final = (
+    Goal("rest/60", "cpu_ms_per_second_per_node", "", at_most=3),
+    Goal("join/60", "agreed_s", "", at_most=10),
+    Goal("join/200", "agreed_s", "", at_most=60),
+)
+GONE: Final = zmesh.NodeStatus.DISCONNECTED
+SETTLE_S: Final = 5.0
+REST_S: Final = 10.0
+PER_PROCESS: Final = 25  # of the thousand
+# The settings of docs/operate.md for a thousand nodes on two cores.
+SLOW: Final = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=60.0, dead_after_s=120.0, least_wait_s=120.0)
+
+Settings = Mapping[str, Any]
+
+
+# -- orders ------------------------------------------------------------------------------------------------------------
+
+
+async def meet(host: Host, nodes: int) -> float:
+    """Start the nodes. Returns the time at which each of them knows every agent, and all nodes as active."""
+
+    async def one(number: int) -> None:
+        if number not in host.networks:
+            await host.start(number)
+        registry = host.networks[number].registry
+        for agent_id in range(1, nodes + 1):
+            await registry.wait_for_agent(agent_id, PATIENCE_S)
+        await registry.wait_for_nodes(nodes, PATIENCE_S)
+
+    await asyncio.gather(*map(one, host.configs))
+    return time.monotonic()
+
+
+async def ask_the_next(host: Host, nodes: int) -> float:
+    """Have each agent ask one on the other side of the mesh, so that each answers one request."""
+
+    async def one(number: int) -> None:
+        question = b"from %d" % number
+        answer = await host.agents[number].request((number + nodes // 2) % nodes + 1, question, timeout_s=PATIENCE_S)
+        if answer.payload != question:
+            raise ValueError(f"node {number} got the answer {answer.payload!r}")
+
+    await asyncio.gather(*map(one, host.agents))
+    return time.monotonic()
+
+
+async def hear_a_broadcast(host: Host) -> float:
+    """Have the founder's agent broadcast, and wait until all others have heard it."""
+    if 0 in host.agents:
+        await host.agents[0].broadcast(HEARD)
+    else:
+        await asyncio.gather(*(heard.wait() for heard in host.heard.values()))
+    return time.monotonic()
+
+
+async def hear_of_the_death(host: Host, agent_id: int) -> float:
+    """Wait until each node lists that agent's node as dead."""
+    for network in host.networks.values():
+        while (agent := network.registry.agent(agent_id)) and agent.status is not GONE:  # noqa: ASYNC110 - a watch would begin with an event for each member
+            await asyncio.sleep(0.1)
+    return time.monotonic()
+
+
+async def dead_ones(host: Host) -> set[str]:
+    """The nodes that any node here lists as dead."""
+    return {node.node_id for network in host.networks.values() for node in network.registry.nodes(GONE)}
+
+
+# -- cases -------------------------------------------------------------------------------------------------------------
+
+
+def _timed(mesh: WholeMesh, order: Callable[..., Any], *arguments: object) -> float:
+    began = time.monotonic()
+    took_s: float = max(mesh.ask(order, *arguments)) - began
+    print(f"  {mesh.nodes} nodes, {order.__name__}: {took_s:.1f} s", flush=True)
+    return took_s
+
+
+def _used_since(mesh: WholeMesh, before: Counter[str]) -> dict[str, float]:
+    return {name: (used_ms - before[name]) / mesh.nodes for name, used_ms in mesh.cpu_ms().items()}
+
+
+def _joined(mesh: WholeMesh) -> dict[str, float]:
+    before = mesh.cpu_ms()
+    agreed_s = _timed(mesh, meet, mesh.nodes)
+    used = _used_since(mesh, before)
+    return {
+        "agreed_s": agreed_s,
+        "cpu_ms_per_node": used["all"],
+        "of_the_loop_ms": used["loop"],
+        "of_libzmq_ms": used["libzmq"],
+    }
+
+
+def _at_rest(mesh: WholeMesh) -> dict[str, float]:
+    time.sleep(SETTLE_S)
+    before, began = mesh.cpu_ms(), time.monotonic()
+    time.sleep(REST_S)
+    used, took_s = _used_since(mesh, before), time.monotonic() - began
+    return {"cpu_ms_per_second_per_node": used["all"] / took_s, "pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
+
+
+def use(mesh: WholeMesh) -> dict[str, float]:
+    """Each node answers a request, a broadcast reaches all, and all learn that one was killed."""
+    times = {"answered_s": _timed(mesh, ask_the_next, mesh.nodes), "to_the_last_max_s": _timed(mesh, hear_a_broadcast)}
+    mesh.kill(list(mesh.pipes)[-1])
+    times["told_s"] = _timed(mesh, hear_of_the_death, mesh.nodes)
+    return times | {"healthy_removed": len(set().union(*mesh.ask(dead_ones)) - {f"node-{mesh.nodes - 1}"})}
+
+
+def rest(nodes: int, settings: Settings) -> Measured:
+    with enrolled(nodes, 1, settings) as mesh:
+        _joined(mesh)
+        return _at_rest(mesh)
+
+
+def join(nodes: int, settings: Settings) -> Measured:
+    with enrolled(nodes, 1, settings) as mesh:
+        return _joined(mesh)
+
+
+def thousand(nodes: int, settings: Settings) -> Measured:
+    with enrolled(nodes, PER_PROCESS, {**settings, "timings": SLOW}) as mesh:
+        return _joined(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
+
+
+CASES: Final = {"rest/60": (rest, 60), "join/60": (join, 60), "join/200": (join, 200), "thousand": (thousand, 1000)}
+
+
+def main(argv: list[str]) -> int:
+    parser = benchmark_parser(__doc__)
+    parser.add_argument("--nodes", type=at_least(2), help="instead of the number that the case is named after")
+    parser.add_argument("--ordinary", action="store_true", help="with Unix sockets, and on all interfaces")
+    options = parser.parse_args(argv)
+    logging.getLogger("zmesh").setLevel(logging.ERROR)
+    settings = {"listen": "tcp://*:0"} if options.ordinary else {"listen": "tcp://127.0.0.1:0", "unix_sockets": False}
+    results = Results(() if options.nodes else GOALS, options)
+    for case, (measure, nodes) in CASES.items():
+        if results.wants(case):
+            count = options.nodes or nodes
+            contender = Contender(OURS, f"{count} nodes", partial(measure, count, settings))
+            run_interleaved(results, case, [contender], options.runs)
+    return results.finish()
+
+
+if __name__ == "__main__":
+    run_script(main)
