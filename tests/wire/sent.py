@@ -19,15 +19,21 @@ from zmesh.wire.data import (
 PLAIN = {TracedRun: Run, TracedTopicRun: TopicRun, TracedMessage: PostedMessage}
 
 
+class AgedFrame(Frame):
+    age_ms: int = 0
+
+
 def _plain(traced: Run | TopicRun | PostedMessage) -> Run | TopicRun | PostedMessage:
     *fields, trace = astuple(traced)
     return PLAIN[type(traced)](*fields) if trace is None else traced
 
 
 def frame_as_sent(frame: Frame) -> Frame:
-    """Without its age, too, if it has none."""
+    """Without its bundle and its age, too, if it has none."""
     fields = replace(frame, runs=[_plain(run) for run in frame.runs])
-    return fields if fields.age_ms else Frame(*astuple(fields)[:-1])
+    if fields.bundle is not None:
+        return fields
+    return AgedFrame(*astuple(fields)[:-1]) if fields.age_ms else Frame(*astuple(fields)[:-2])
 
 
 def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:

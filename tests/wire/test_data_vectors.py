@@ -17,7 +17,6 @@ from tests.wire.vectors import accepted, refused
 from zmesh.errors import ProtocolViolation
 from zmesh.wire.data import (
     Frame,
-    ReceivedFrame,
     aged,
     decode_failure,
     decode_frame,
@@ -41,8 +40,8 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 
 def test_the_pages_have_every_vector() -> None:
-    assert (len(FRAMES), len(TOPICS)) == (21, 5)
-    assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (29, 13, 4)
+    assert (len(FRAMES), len(TOPICS)) == (23, 5)
+    assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (34, 13, 4)
 
 
 @pytest.mark.parametrize("name", FRAMES)
@@ -56,7 +55,7 @@ def test_another_library_reads_and_makes_the_same(name: str) -> None:
 def test_the_typed_codec_reads_what_the_page_says(name: str) -> None:
     data, meaning = FRAMES[name]
     frame = decode_frame(data)
-    length = len(ReceivedFrame.__struct_fields__) if frame.age_ms else len(Frame.__struct_fields__)
+    length = len(frame_as_sent(frame).__struct_fields__)
     read = _lists(msgspec.to_builtins(frame_as_sent(frame), builtin_types=[bytes]))
     assert read[: len(meaning)] == _padded(meaning)[:length]
 
@@ -81,6 +80,8 @@ def test_an_age_is_added_to_what_was_sent_before() -> None:
     before = msgpack.packb(meaning[:-1])
     assert aged(before, meaning[-1]) == data
     assert decode_frame(before).age_ms == 0
+    data, meaning = FRAMES["bundle"]
+    assert msgpack.unpackb(aged(data, 1500)) == [*meaning[:-2], 1500, meaning[-1]]
 
 
 def test_a_node_that_knows_no_traces_reads_the_same_records() -> None:

@@ -73,7 +73,7 @@ class PeerTransport:
         self._address = PeerAddress("", b"")
         self._fingerprint = ""  # of the peer's key
         self._direct: UnixConnection | TlsConnection | None = None
-        self._send = self._dealer.send  # of the connection in use
+        self.send = self._dealer.send  # of the connection in use
         self._uses_direct = False
         self._direct_since = 0.0
         self._has_failed = False  # the last attempt at a direct connection
@@ -116,10 +116,6 @@ class PeerTransport:
         self._stop_timer()
         self._leave_direct()  # the peer reads frames that were already sent there
         self._dealer.close(linger_ms)
-
-    def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
-        """Send one frame. Returns False if there is no connection."""
-        return self._send(parts)
 
     # -- direct connections --------------------------------------------------------------------------------------------
 
@@ -176,7 +172,7 @@ class PeerTransport:
             self._connected()
 
     def _use_direct(self, direct: UnixConnection | TlsConnection) -> None:
-        self._send, self._uses_direct, self._direct_since = direct.send, True, self._loop.time()
+        self.send, self._uses_direct, self._direct_since = direct.send, True, self._loop.time()
 
     def _direct_ended(self) -> None:
         """The direct connection broke, or was refused."""
@@ -210,7 +206,7 @@ class PeerTransport:
         if self._direct is not None:
             self._direct.close()
         self._direct = None
-        self._send, self._uses_direct = self._dealer.send, False
+        self.send, self._uses_direct = self._dealer.send, False
 
     # -- ZeroMQ --------------------------------------------------------------------------------------------------------
 

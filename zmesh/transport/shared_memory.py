@@ -87,7 +87,7 @@ class SharedMemoryWriter:
         os.close(self.descriptor)
 
     def write(self, parts: tuple[bytes | memoryview, ...], size: int) -> int:
-        """Copy the parts into a slot, the last part first. Returns the slot's number, or ``NO_SLOT``."""
+        """Copy the parts into a slot, the first part last. Returns the slot's number, or ``NO_SLOT``."""
         memory, used = self._memory, self._used
         while used and not memory[used[0]]:
             self._release(used.popleft())
@@ -100,7 +100,7 @@ class SharedMemoryWriter:
         memory[slot] = 1
         used.append(slot)
         start = _OFFSETS[slot]
-        for part in reversed(parts):
+        for part in (*parts[1:], parts[0]):
             end = start + len(part)
             memory[start:end] = part
             start = end

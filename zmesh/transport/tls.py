@@ -47,6 +47,8 @@ CAUGHT_UP: Final = b"\x02"
 # eight bytes is a marker: later frames come after all frames that the dialler has sent over ZeroMQ before the same
 # marker there.
 _LENGTHS: Final = struct.Struct(">II")
+_LENGTHS_BYTES: Final = _LENGTHS.size
+_lengths, _lengths_of = _LENGTHS.pack, _LENGTHS.unpack_from
 MARKER_BYTES: Final = 8
 
 HANDSHAKE_S: Final = 5.0  # ZAP may hold a request for two seconds, and the other side's event loop may be busy
@@ -66,11 +68,12 @@ MAX_HANDSHAKES_FROM: Final = 16  # the same, from one address
 RECORD_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
 READ_BYTES: Final = 256 * 1024  # at one read from the socket
 READ_ALL_BYTES: Final = 8 * 1024 * 1024  # before a frame from ZeroMQ; more than a socket's buffer can hold
-WRITE_BYTES: Final = 64 * 1024  # encrypted at one time
+WRITE_BYTES: Final = 128 * 1024  # encrypted at one time
 _NON_BLOCKING_TCP: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 LISTENED_BYTES: Final = 1024  # a dialler only receives single bytes
 _NOTHING: Final = memoryview(b"")
 FRAMES_PER_TURN: Final = 32  # after these, the loop's other callbacks get their turn
+_TURN: Final = range(FRAMES_PER_TURN)
 
 _KEEPALIVE: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3}  # as for ZeroMQ
 
@@ -127,12 +130,14 @@ class TlsStream:
         self.descriptor = connection.fileno()
         self._recv_into = connection.recv_into
         self._buffer = buffer
-        self._encrypted, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(
-            self._encrypted, self._outgoing, server_side=context.protocol is ssl.PROTOCOL_TLS_SERVER
-        )
-        self.read = self._tls.read  # decrypts; raises ``ssl.SSLWantReadError`` if more data is needed
-        self.read_into: Callable[[int, memoryview], int] = self._tls.read  # type: ignore[assignment]  # with a buffer
+        self.received, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        is_listener = context.protocol is ssl.PROTOCOL_TLS_SERVER
+        self._tls = context.wrap_bio(self.received, self._outgoing, server_side=is_listener)
+        # ``SSLObject`` only passes these calls on, once for each TLS record. So use the object inside it.
+        inner: Any = getattr(self._tls, "_sslobj", self._tls)
+        self._encrypt = inner.write
+        self.read: Callable[[int], bytes] = inner.read  # decrypts; raises ``ssl.SSLWantReadError`` if it needs more
+        self.read_into: Callable[[int, memoryview], int] = inner.read
         self._waiting: deque[bytes | memoryview] = deque()  # not encrypted yet
         self._unsent = _NOTHING  # encrypted, waiting for room in the socket
         self._allowed = HANDSHAKE_BYTES  # bytes that may still be received in the handshake
@@ -189,30 +194,32 @@ class TlsStream:
             raise ValueError("it sent too much before it proved its identity")
         received = await self._loop.sock_recv(self._socket, self._allowed) or _hung_up()
         self._allowed -= len(received)
-        self._encrypted.write(received)
+        self.received.write(received)
 
     # -- frames --------------------------------------------------------------------------------------------------------
-
-    @property
-    def has_input(self) -> bool:
-        """Whether ``read`` may return data without ``fill``."""
-        return bool(self._encrypted.pending or self._tls.pending())
 
     def fill(self) -> int:
         """Read received data from the socket. Returns the number of bytes.
 
         Raises ``BlockingIOError`` if there is none, and another ``OSError`` if the connection has ended.
         """
-        return self._encrypted.write(self._buffer[: self._recv_into(self._buffer) or _hung_up()])
+        return self.received.write(self._buffer[: self._recv_into(self._buffer) or _hung_up()])
 
-    def write(self, data: bytes | memoryview) -> None:
-        """Send data, or keep it until the socket has room. Raises ``OSError`` if the connection has ended."""
-        if self._unsent or len(data) > WRITE_BYTES:
-            view = memoryview(data)
-            self._waiting.extend(view[start : start + WRITE_BYTES] for start in range(0, len(view), WRITE_BYTES))
+    def write(self, data: bytes, more: Sequence[bytes | memoryview] = ()) -> None:
+        """Send ``data`` and then ``more``, or keep them until the socket has room.
+
+        Raises ``OSError`` if the connection has ended.
+        """
+        if more or self._unsent:
+            for piece in (data, *more):
+                if len(piece) <= WRITE_BYTES:
+                    self._waiting.append(piece)
+                else:
+                    view = memoryview(piece)
+                    self._waiting.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
             self._write_on()  # at once: while a program sends in a loop, no callback runs, and the receiver would wait
         else:
-            self._tls.write(data)
+            self._encrypt(data)
             self._send(self._outgoing.read())
 
     def answer(self) -> None:
@@ -234,9 +241,11 @@ class TlsStream:
         """Send waiting data while the socket has room."""
         if self._unsent:
             self._send(self._unsent)
-        while self._waiting and not self._unsent:
-            self._tls.write(self._waiting.popleft())
-            self._send(self._outgoing.read())
+        waiting, outgoing = self._waiting, self._outgoing
+        while waiting and not self._unsent:
+            self._encrypt(waiting.popleft())
+            if not waiting or outgoing.pending >= WRITE_BYTES:  # else it shares a system call with what follows
+                self._send(outgoing.read())
 
     def _has_room(self) -> None:
         try:
@@ -259,7 +268,7 @@ class TlsStream:
             self._waiting.clear()
 
 
-Frame = tuple[bytes, bytes | None]  # data and attachment
+Frame = tuple[bytes, bytes | None, int]  # data, attachment, and 0 if nothing follows before the next ``fill``
 
 
 def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
@@ -268,36 +277,42 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
     Large frames are decrypted directly into their final buffer. Raises ``ProtocolViolation``, and ``OSError`` if the
     peer has closed the connection or the data was tampered with.
     """
+    read, read_into, received = stream.read, stream.read_into, stream.received
     rest = b""  # decrypted data that is not part of a frame yet
     while True:
-        while len(rest) < _LENGTHS.size:
-            try:
-                while not stream.has_input:  # checked first, because an exception is slower
-                    yield None
-                rest += stream.read(RECORD_BYTES) or _hung_up()
-            except ssl.SSLWantReadError:
-                yield None
-        data_bytes, attachment_bytes = _LENGTHS.unpack_from(rest)
-        end = _LENGTHS.size + data_bytes
-        if data_bytes and not attachment_bytes and end <= len(rest):
-            data, rest = rest[_LENGTHS.size : end], rest[end:]
-            yield data, None
+        try:
+            if len(rest) < _LENGTHS_BYTES:
+                rest += read(RECORD_BYTES) or _hung_up()  # all of a TLS record: what follows is in ``received``
+            data_bytes, attachment_bytes = _lengths_of(rest)
+        except ssl.SSLWantReadError:
+            yield None
+            continue
+        except struct.error:  # the lengths continue in the next TLS record
+            continue
+        end = _LENGTHS_BYTES + data_bytes
+        if data_bytes and not attachment_bytes and end == len(rest):
+            data, rest = rest[_LENGTHS_BYTES:], b""
+            yield data, None, received.pending
             continue
         _check_sizes(data_bytes, attachment_bytes)
-        rest = rest[_LENGTHS.size :]
+        rest = rest[_LENGTHS_BYTES:]
         parts = []
         for size in (data_bytes, attachment_bytes):
-            whole = BytesIO(bytes(size))  # ``getvalue`` returns these bytes without a copy
-            room = whole.getbuffer()
-            filled = min(size, len(rest))
-            room[:filled], rest = rest[:filled], rest[filled:]
+            if size <= len(rest):
+                parts.append(rest[:size])
+                rest = rest[size:]
+                continue
+            whole = BytesIO(bytes(size))
+            room, filled = whole.getbuffer(), len(rest)
+            room[:filled], rest = rest, b""
             while filled < size:
                 try:
-                    filled += stream.read_into(size - filled, room[filled:]) or _hung_up()
+                    filled += read_into(size - filled, room[filled:]) or _hung_up()
                 except ssl.SSLWantReadError:
                     yield None
+            room.release()  # only without a view does ``getvalue`` return the bytes themselves, and not a copy
             parts.append(whole.getvalue())
-        yield parts[0], parts[1] if attachment_bytes else None
+        yield parts[0], parts[1] or None, 1
 
 
 def _check_sizes(data_bytes: int, attachment_bytes: int) -> None:
@@ -337,7 +352,8 @@ class _IncomingTls(IncomingConnection):
         except OSError:
             self.end()
             return
-        self._read_on()
+        if self._take_frames():
+            self._read_on_soon()
 
     def _read_on(self) -> None:
         self._is_behind = False
@@ -351,36 +367,33 @@ class _IncomingTls(IncomingConnection):
 
     def _take_frames(self) -> bool:
         """Handle some of the frames that were read from the socket. Returns whether there may be more."""
-        for _ in range(FRAMES_PER_TURN):
+        for _ in _TURN:
             if self._waits_for or not self.is_open:
                 return False
-            frame = self._next_frame()
-            if frame is None:
-                return False
             try:
-                if frame[0]:
-                    self._take_frame(*frame)
+                if (frame := next(self._frames)) is None:
+                    self._stream.answer()
+                    return False
+            except ProtocolViolation as violation:
+                self._refuse(violation)
+                return False
+            except OSError:
+                self.end()
+                return False
+            data, attachment, has_more = frame
+            try:
+                if data:
+                    self._take_frame(data, attachment)
                 else:
-                    self._wait_for(int.from_bytes(frame[1] or b""))
+                    self._wait_for(int.from_bytes(attachment or b""))
             except ProtocolViolation as violation:
                 self._refuse(violation)
             except BaseException:
                 self._read_on_soon()  # an interrupt in a handler, or a bug: the remaining frames must still be read
                 raise
+            if not has_more:
+                return False
         return True
-
-    def _next_frame(self) -> Frame | None:
-        try:
-            frame = next(self._frames)
-            if frame is None:
-                self._stream.answer()
-        except ProtocolViolation as violation:
-            self._refuse(violation)
-        except OSError:
-            self.end()
-        else:
-            return frame
-        return None
 
     def read_all(self) -> None:
         allowed = READ_ALL_BYTES  # a node that never stops sending must not block the others
@@ -666,11 +679,11 @@ class TlsConnection:
         if self._is_broken or self._stream is None:
             return False
         data = parts[0]
-        attachment = parts[1] if len(parts) > 1 else b""
         try:
-            self._stream.write(b"".join((_LENGTHS.pack(len(data), len(attachment)), data)))
-            if attachment:
-                self._stream.write(attachment)
+            if len(parts) == 1:
+                self._stream.write(_lengths(len(data), 0) + data)
+            else:
+                self._stream.write(_lengths(len(data), sum(map(len, parts)) - len(data)) + data, parts[1:])
         except OSError:
             self._break()
             return False

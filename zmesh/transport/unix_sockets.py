@@ -283,8 +283,8 @@ class PacketWriter:
 
     def _send_large(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         data_bytes = len(parts[0])
-        attachment_bytes = len(parts[1]) if len(parts) > 1 else 0
-        size = data_bytes + attachment_bytes
+        size = sum(map(len, parts))
+        attachment_bytes = size - data_bytes
         slot = NO_SLOT if self._memory is None else self._memory.write(parts, size)
         if slot != NO_SLOT:
             return self.send_packet(_HEADER.pack(0, IN_MEMORY, data_bytes, attachment_bytes, slot))

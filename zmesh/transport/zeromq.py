@@ -342,8 +342,9 @@ class DealerTransport:
             if len(parts) == 1:
                 self._send(parts[0], NOBLOCK)
             else:
+                attachment = parts[1] if len(parts) == 2 else b"".join(parts[1:])
                 self._send(parts[0], SNDMORE_NOBLOCK)
-                self._send(parts[1], NOBLOCK, len(parts[1]) <= COPIED_BYTES)
+                self._send(attachment, NOBLOCK, len(attachment) <= COPIED_BYTES)
         except zmq.Again:
             return False
         return True

@@ -148,11 +148,22 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     repairs: list[bytes] | None = None  # encoded topic frames that are sent again, each after its topic's prefix
 
 
-class ReceivedFrame(Frame):
-    """A received frame. ``age_ms`` is the time since it was encoded, if it had to wait or was sent again."""
+class BundleFrame(Frame):
+    """A frame with all its elements. Nodes that do not support bundles read a plain ``Frame``.
+
+    ``age_ms`` is the time since it was encoded, if it had to wait or was sent again. ``bundle`` has the sizes of the
+    payloads of its first records, which are in the attachment, one behind the other. In a frame without records it is
+    empty, and says that the sender accepts bundles.
+    """
+
+    age_ms: _Number = 0
+    bundle: list[Annotated[int, Meta(ge=1)]] | None = None
+
+
+class ReceivedFrame(BundleFrame):
+    """A received frame, whose runs may belong to traces."""
 
     runs: list[TracedRun]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
-    age_ms: _Number = 0
 
 
 class TopicRun(msgspec.Struct, array_like=True, gc=False):
@@ -229,17 +240,27 @@ _TERMS_HEADER: Final = 0x90 + len(TopicFrameWithTerms.__struct_fields__)  # of a
 _version_decoder = LateDecoder(_Versioned)
 _failure_decoder = LateDecoder(_Failure)
 _details_decoder = LateDecoder(_DetailedFailure)
-_AGED_HEADER: Final = bytes([0x90 + len(Frame.__struct_fields__) + 1])  # an array with one more element
+_elements_decoder = LateDecoder(list[msgspec.Raw])
+_AGE: Final = BundleFrame.__struct_fields__.index("age_ms")
+
+# Whether the runs of a kind have correlations. A tuple by kind, because each frame is checked.
+_HAS_CORRELATIONS: Final = tuple(
+    Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH for kind in range(max(Kind) + 1)
+)
+_STREAM = Kind.STREAM  # looked up once: an attribute of an enumeration costs 100 ns in CPython 3.11
 
 
-# Looked up once: an attribute of an enumeration costs 100 ns in CPython 3.11.
-_REPLY, _FAILURE = Kind.REPLY, Kind.FAILURE
-_CANCEL, _STREAM, _WATCH = Kind.CANCEL, Kind.STREAM, Kind.WATCH
+def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
+    """Return the same frame with a bundle."""
+    bundled = BundleFrame(*msgspec.structs.astuple(frame))
+    bundled.bundle = sizes
+    return bundled
 
 
 def aged(data: bytes | memoryview, age_ms: int) -> bytes:
     """Add the age to an encoded frame, without encoding the records again."""
-    return b"".join((_AGED_HEADER, data[1:], encode(min(age_ms, MAX_NUMBER))))
+    elements = _elements_decoder.decode(data)
+    return encode([*elements[:_AGE], min(age_ms, MAX_NUMBER), *elements[_AGE + 1 :]])
 
 
 def run_length(run: Run) -> int:
@@ -254,12 +275,14 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
         raise _undecodable(data, error) from None
     if frame.version != WIRE_VERSION:
         _check_version(frame.version)
-    if frame.flags & ~KNOWN_FLAGS:
-        raise ProtocolViolation("malformed_frame", f"unknown flags {frame.flags:#x}")
-    if bool(frame.runs) == bool(frame.flags & FLAG_PROBE or not frame.first):
-        raise ProtocolViolation("malformed_frame", "records without a number, or a number without records")
-    for run in frame.runs:
-        _check_run(run, len(frame.runs))
+    runs = frame.runs
+    if frame.flags or not runs or not frame.first or frame.bundle is not None:
+        _check_header(frame)
+    for run in runs:
+        if not run.payloads or run.part is not None or run.ids is not None or run.timestamps is not None:
+            _check_columns(run, len(runs))
+        if run.correlations is not None or _HAS_CORRELATIONS[run.kind]:
+            _check_correlations(run)
     return frame
 
 
@@ -279,24 +302,35 @@ def _check_version(version: int) -> None:
         raise ProtocolViolation("wrong_version", f"frame of version {version}, this node speaks {WIRE_VERSION}")
 
 
-def _check_run(run: Run, runs: int) -> None:
-    count = len(run.payloads)
+def _check_header(frame: ReceivedFrame) -> None:
+    if frame.flags & ~KNOWN_FLAGS:
+        raise ProtocolViolation("malformed_frame", f"unknown flags {frame.flags:#x}")
+    if bool(frame.runs) == bool(frame.flags & FLAG_PROBE or not frame.first):
+        raise ProtocolViolation("malformed_frame", "records without a number, or a number without records")
+    if frame.bundle is not None:
+        places = [payload for run in frame.runs for payload in run.payloads][: len(frame.bundle)]
+        if len(places) < len(frame.bundle) or any(places) or (frame.runs and not places):
+            raise ProtocolViolation("malformed_frame", "a bundle that does not match the records of its frame")
+
+
+def _check_columns(run: Run, runs: int) -> None:
     if run.part is not None:
         _check_part(run, runs)
-        count = 1
-    elif count == 0:
+    elif not run.payloads:
         raise ProtocolViolation("malformed_frame", "empty run")
+    for column in (run.ids, run.timestamps):
+        if column is not None and len(column) != run_length(run):
+            raise ProtocolViolation("malformed_frame", "columns of unequal length")
+
+
+def _check_correlations(run: Run) -> None:
     correlations = run.correlations
-    if (correlations is not None) != (_REPLY <= run.kind <= _FAILURE or _CANCEL <= run.kind <= _WATCH):
+    if correlations is None or not _HAS_CORRELATIONS[run.kind]:
         raise ProtocolViolation("malformed_frame", "correlations belong to what concerns requests, and only to that")
-    if run.kind is _STREAM and min(correlations or (0,)) < 0:
-        raise ProtocolViolation("malformed_frame", "a stream that begins before its beginning")
-    if (
-        (correlations is not None and len(correlations) != count)
-        or (run.ids is not None and len(run.ids) != count)
-        or (run.timestamps is not None and len(run.timestamps) != count)
-    ):
+    if len(correlations) != (len(run.payloads) or 1):  # a run without payloads has a part
         raise ProtocolViolation("malformed_frame", "columns of unequal length")
+    if run.kind is _STREAM and min(correlations) < 0:
+        raise ProtocolViolation("malformed_frame", "a stream that begins before its beginning")
 
 
 def _check_part(run: Run, runs: int) -> None:
