@@ -60,7 +60,7 @@ class Transport(Protocol):
         """Close the connection. Frames not sent within ``linger_ms`` are dropped; the session still has them."""
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
-        """Send one frame. A second part is its attachment. Returns False if there is no connection."""
+        """Send one frame. Further parts arrive joined, as its attachment. Returns False if there is no connection."""
 
 
 class FrameReceiver(Protocol):

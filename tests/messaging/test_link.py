@@ -26,6 +26,7 @@ class Cable:
         self._connected, self._disconnected = connected, disconnected
         self.is_open = self.is_connected = False
         self.sent: list[Frame] = []
+        self.parts: list[tuple[bytes | memoryview, ...]] = []
 
     def open(self, address: PeerAddress) -> None:
         self.is_open = True
@@ -36,6 +37,7 @@ class Cable:
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         if self.is_connected:
             self.sent.append(decode_frame(bytes(parts[0])))
+            self.parts.append(parts)
         return self.is_connected
 
     def plug_in(self) -> list[Frame]:

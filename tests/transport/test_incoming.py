@@ -49,6 +49,9 @@ async def test_frames_of_all_sizes_arrive_in_order(tmp_path, way, loop):
             sent.append((data, os.urandom((1, 40_000, MIB)[number % 7]) if number % 7 < 3 else None))
         for data, attachment in sent:
             assert transport.send((data,) if attachment is None else (data, attachment))
+        pieces = [os.urandom(size) for size in (20_000, 1, 300_000, 70_000)]
+        assert transport.send((b"\x91", *pieces))
+        sent.append((b"\x91", b"".join(pieces)))
         await until(lambda: len(b.received.frames) == len(sent), "all have come")
         assert b.received.frames == [("a", *frame) for frame in sent]
         assert b.plane_state.take_names() == ["a"], "a frame is a sign of life"

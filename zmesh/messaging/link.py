@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
@@ -62,6 +63,7 @@ from zmesh.wire.data import (
     encode,
     run_length,
     traced,
+    with_bundle,
 )
 from zmesh.wire.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES, LAST_CHUNK_BYTES, WIRE_VERSION
 
@@ -72,6 +74,15 @@ ACK_TICK_S: Final = 0.001
 OVERSIZE: Final = "oversize_message"
 CLOCKS_APART_MS: Final = 300_000  # longer than a busy machine leaves a frame unread
 HIGH: Final = int(MessagePriority.HIGH)
+# A large payload leaves at once, in a frame of its own. In a burst, that frame costs more than copying the payload, so
+# payloads up to ``BUNDLED_BYTES`` share frames, as small ones do. A burst begins after ``BURST_AFTER`` of them, each
+# within ``BURST_GAP_S`` of the one before.
+BUNDLED_BYTES: Final = 512 * 1024
+BUNDLE_BYTES: Final = 640 * 1024  # a bundle leaves at this size: the default window then fits into the shared memory
+BURST_AFTER: Final = 4
+BURST_GAP_S: Final = 0.0002
+# A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
+KEPT_BUNDLES: Final = 3
 # Looked up once: they are on the hot path.
 REPLY, FAILURE, REQUEST = Kind.REPLY, Kind.FAILURE, Kind.REQUEST
 DELIVER: Final = Verdict.DELIVER
@@ -84,12 +95,17 @@ class Link(Outbox):
         "_ack_wanted",
         "_address",
         "_alarms",
+        "_bundle",
+        "_bundle_end",
+        "_burst",
+        "_burst_until",
         "_chunk_lock",
         "_clock",
         "_dispatcher",
         "_has_been_connected",
         "_last_used",
         "_leaving",
+        "_peer_takes_bundles",
         "_receipts",
         "_runtime",
         "_table",
@@ -136,6 +152,11 @@ class Link(Outbox):
         self._receipts = AckWaiters(runtime.loop)  # for records that the peer has not acknowledged
         self._leaving = AckWaiters(runtime.loop)  # for records that have not left
         self._chunk_lock = PriorityLock()  # the receiver joins the chunks of one message at a time
+        self._bundle: list[bytes] = []  # the payloads of the first records that wait for the flush
+        self._bundle_end = 0  # the number after the last of these records
+        self._peer_takes_bundles = False
+        self._burst = 0  # large payloads that have followed each other closely
+        self._burst_until = 0.0
         self._ack_wanted = False
         self._has_been_connected = False
         self._last_used = self._clock()
@@ -151,10 +172,15 @@ class Link(Outbox):
         if not self.runs or self.repairs:
             self._flush_bare()
         if self.runs:
-            runs = self.take_runs()
-            sending = self.sending
-            data = self._encode(sending.next_record, runs)
-            self._commit(self.next_record - sending.next_record, len(data), (data,))
+            runs, first = self.take_runs(), self.sending.next_record
+            if self._bundle:
+                bundle, self._bundle = self._bundle, []
+                sizes = list(map(len, bundle))
+                data = self._encode(first, runs, bundle=sizes)
+                self._commit(self.next_record - first, len(data) + sum(sizes), (data, *bundle))
+            else:
+                data = self._encode(first, runs)
+                self._commit(self.next_record - first, len(data), (data,))
 
     def _flush_bare(self) -> None:
         if self.repairs:
@@ -169,14 +195,14 @@ class Link(Outbox):
         """Send a frame of ``count`` new records, then number it and hold it until it is acknowledged."""
         if not self._alarms.is_stirred:
             self._alarms.stir()
-        self._last_used = now = self._clock()
-        sending = self.sending
         is_sent = False
         try:
             is_sent = self.transport.send(parts)
             if not is_sent:
                 self.open()  # held frames are sent once it is connected
         finally:
+            self._last_used = now = self._clock()
+            sending = self.sending
             first = sending.next_record
             sending.commit(now, count, size, parts)
         if is_sent and first == self.sent_below:
@@ -193,7 +219,14 @@ class Link(Outbox):
         if self._leaving.waiting:
             self._leaving.acknowledge(below)
 
-    def _encode(self, first: int, runs: list[Run], flags: int = 0, repairs: list[bytes] | None = None) -> bytes:
+    def _encode(
+        self,
+        first: int,
+        runs: list[Run],
+        flags: int = 0,
+        repairs: list[bytes] | None = None,
+        bundle: list[int] | None = None,
+    ) -> bytes:
         inbound = self.inbound
         ack, limit, rewind = inbound.state.take_ack()
         if rewind:
@@ -206,7 +239,10 @@ class Link(Outbox):
             notes, self.notes = self.notes, []
         now = self._wall_ns() // 1_000_000
         remote = 0 if inbound.is_over else inbound.number
-        return encode(Frame(WIRE_VERSION, self.session, remote, first, ack, limit, now, flags, runs, notes, repairs))
+        frame = Frame(WIRE_VERSION, self.session, remote, first, ack, limit, now, flags, runs, notes, repairs)
+        if bundle is not None or (not runs and inbound.takes_bundles()):
+            frame = with_bundle(frame, bundle or [])
+        return encode(frame)
 
     def _transmit(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         if not self.transport.is_open:
@@ -234,18 +270,44 @@ class Link(Outbox):
         """Send a payload, each chunk when there is credit for it. Returns the number of its last record."""
         if len(payload) > LAST_CHUNK_BYTES:
             return await self._send_chunks(route, payload, correlation, label)
-        if self.budget <= 0:
+        is_bundled = label is None and self._is_in_burst(len(payload))
+        if self.budget <= 0 and not (is_bundled and self._bundle and self.sending.room_bytes > self.pending_bytes):
             expires_at = self._expiry_of(route)
             await self.wait_for_room(len(payload), route.priority, route.mailbox)
             self._spend_ttl(route, expires_at)
-        return self._send_chunk(route, memoryview(payload), 0, correlation, label)
+        return self._send_whole(route, payload, correlation, label, is_bundled=is_bundled)
+
+    def _is_in_burst(self, size: int) -> bool:
+        self._burst = self._burst + 1 if self._clock() < self._burst_until else 0
+        return self._burst >= BURST_AFTER and size <= BUNDLED_BYTES and self._peer_takes_bundles
+
+    def _send_whole(
+        self, route: Route, payload: bytes, correlation: int | None, label: Label | None, *, is_bundled: bool
+    ) -> int:
+        """Send a payload that needs no chunks, at once or with the next flush. Returns the number of its record."""
+        if is_bundled and self.closed is None:
+            if self.runs and (self._bundle_end != self.next_record or not self._bundle):
+                self.flush()  # the records of a frame share its credit equally, so they must be of similar size
+            (self.open_run(route) if route.payloads is None else route.payloads).append(b"")
+            if correlation is not None:
+                self.correlations.append(correlation)
+            self._bundle.append(payload)
+            number = self.next_record
+            self._bundle_end = self.next_record = number + 1
+            self.budget -= len(payload)
+            if self._base - self.budget >= BUNDLE_BYTES:
+                self.flush()
+        else:
+            number = self._send_chunk(route, memoryview(payload), 0, correlation, label)
+        self._burst_until = self._clock() + BURST_GAP_S
+        return number
 
     def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
         """Send an answer now, overdrawing credit. An answer in several chunks waits for credit and for its turn."""
         if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
             return
         if len(payload) <= LAST_CHUNK_BYTES:
-            self._send_chunk(route, memoryview(payload), 0, correlation, None)
+            self._send_whole(route, payload, correlation, None, is_bundled=self._is_in_burst(len(payload)))
         else:
             self._runtime.tasks.spawn(self._answer_in_chunks(route, payload, correlation))
 
@@ -359,19 +421,24 @@ class Link(Outbox):
 
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
-        concerns_us = frame.receiver_session == self.session
-        if concerns_us and frame.flags & FLAG_REWIND:
-            self._receive_ack(now, frame.ack, frame.limit, True)
-            if self.closed is not None:
-                return True  # the session has ended: the peer sends the rest of the frame again
-        if concerns_us and frame.ack == self.sending.next_record and self._brings_answers(frame):
+        concerns_us, runs = frame.receiver_session == self.session, frame.runs
+        is_plain = runs and not frame.flags and frame.notes is None and frame.repairs is None and frame.bundle is None
+        if not is_plain:
+            if concerns_us and frame.flags & FLAG_REWIND:
+                self._receive_ack(now, frame.ack, frame.limit, True)
+                if self.closed is not None:
+                    return True  # the session has ended: the peer sends the rest of the frame again
+        elif runs[0].kind is REPLY and concerns_us and frame.ack == self.sending.next_record and len(runs) == 1:
             # Wake the requesters first: the next request leaves sooner, and carries the acknowledgement of this answer.
             self.inbound.receive_records(now, frame, size, attachment, self)
             self._call_soon(self._settle_answers, frame.ack, frame.limit)
             return True
         self._flush_scheduled = True  # ``settle`` flushes
         try:
-            self._receive_contents(now, frame, size, attachment)
+            if is_plain:
+                self.inbound.receive_records(now, frame, size, attachment, self)
+            else:
+                self._receive_contents(now, frame, size, attachment)
         finally:
             is_settled = self.settle(now)
         # Done last, because nothing waits for it: the answers are sent.
@@ -379,13 +446,6 @@ class Link(Outbox):
         if concerns_us and is_news and self.closed is None:
             self._receive_ack(now, frame.ack, frame.limit, False)
         return is_settled
-
-    @staticmethod
-    def _brings_answers(frame: ReceivedFrame) -> bool:
-        """Whether the frame has answers, and nothing else."""
-        runs = frame.runs
-        is_plain = not frame.flags and frame.notes is None and frame.repairs is None
-        return is_plain and len(runs) == 1 and runs[0].kind is REPLY
 
     def _settle_answers(self, ack: int, limit: int) -> None:
         """Process the acknowledgement that came with answers, after their requesters have run."""
@@ -399,6 +459,8 @@ class Link(Outbox):
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         flags = frame.flags
+        if not frame.runs and frame.receiver_session == self.session:  # no other process will accept this session
+            self._peer_takes_bundles = frame.bundle is not None
         if flags & FLAG_PROBE:
             self.inbound.state.probed(now, frame.first)
         elif frame.runs:
@@ -406,6 +468,8 @@ class Link(Outbox):
                 return  # a duplicate, whose notes were read the first time; or out of order, and it will be sent again
             if flags & FLAG_ACK_NOW:
                 self.inbound.state.ack_wanted(now)
+            if frame.bundle is not None and self.closed is None and not self.inbound.takes_bundles():
+                self._send_bare(0)  # only a frame without records says so
         if frame.notes is not None or frame.repairs is not None:
             self._dispatcher.deliver_topic_notes(self.node_id, frame.notes or [], frame.repairs or [])
 
@@ -617,6 +681,7 @@ class Link(Outbox):
                 to_agent=to_agent,
             )
         super().close(error)
+        self._bundle = []
         self._receipts.fail(error)
         self._leaving.fail(error)
         self._dispatcher.end_session(self, error)
@@ -629,7 +694,7 @@ class Link(Outbox):
 class InboundSession:
     """The receiving side of a peer's sending session. It outlives its link, so that nothing is delivered twice."""
 
-    __slots__ = ("_deliver", "_node_id", "_runtime", "_table", "is_over", "number", "reassembly", "state")
+    __slots__ = ("_deliver", "_lent", "_node_id", "_runtime", "_table", "is_over", "number", "reassembly", "state")
 
     def __init__(self, number: int, table: LinkTable, node_id: str) -> None:
         self._table = table
@@ -640,6 +705,7 @@ class InboundSession:
         self.is_over = False  # the peer's process has ended; the session is kept to recognize its late frames
         self.state = ReceiveSession(runtime.window_bytes)
         self.reassembly = Reassembly(runtime.max_message_bytes)
+        self._lent: list[weakref.ref[object]] = []  # the memory of bundles that handlers got views of
 
     def receive_records(
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
@@ -649,36 +715,67 @@ class InboundSession:
         Answers go to ``outbox``. Raises ``ProtocolViolation``.
         """
         runs = frame.runs
-        part = runs[0].part  # ``decode_frame`` has checked that such a run is alone
-        is_part = part is not None
-        if attachment is not None and not is_part:
-            raise ProtocolViolation("malformed_frame", "an attachment that belongs to no run")
+        run = runs[0]
+        part = run.part  # ``decode_frame`` has checked that such a run is alone
         if part is not None:
             self.reassembly.check_total(part[0])  # before it is counted as received
-        count = 1 if is_part else len(runs[0].payloads) if len(runs) == 1 else sum(map(run_length, runs))
+        elif attachment is not None or frame.bundle is not None:
+            self._unbundle(frame, attachment or b"")
+        count = (len(run.payloads) or 1) if len(runs) == 1 else sum(map(run_length, runs))
         state = self.state
         verdict = state.receive(now, frame.first, count, size)
         if verdict is not DELIVER:
             self._count_dropped(verdict)
             return False
         share = size // count  # a record's part of the credit, while a handler or a queue holds it
-        if is_part:
+        if part is not None:
             state.consumed(now, size - self._deliver_part(frame, share, attachment or b"", outbox))
             return True
-        held = 0
-        deliver = self._deliver
         if len(runs) > 1 or frame.age_ms:
-            for run, first in _urgent_first(frame):
-                # The run may have waited for a connection, and for the handlers of the runs before it in the frame.
-                has_ttl = run.ttl_ms and not REPLY <= run.kind <= FAILURE  # as in ``_expiry_of``
-                age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
-                if age_ms and not self.is_in_time(age_ms, run, first, outbox):
-                    continue
-                held += deliver(outbox, run, first, frame.timestamp, share, self)
+            held = self._deliver_runs(now, frame, share, outbox)
         else:
-            held = deliver(outbox, runs[0], frame.first, frame.timestamp, share, self)
+            held = self._deliver(outbox, run, frame.first, frame.timestamp, share, self)
         state.consumed(now, size - held * share)
         return True
+
+    def _deliver_runs(self, now: float, frame: ReceivedFrame, share: int, outbox: Outbox) -> int:
+        """Returns how many of the records still hold their credit."""
+        held = 0
+        for run, first in _urgent_first(frame):
+            # The run may have waited for a connection, and for the handlers of the runs before it in the frame.
+            has_ttl = run.ttl_ms and not REPLY <= run.kind <= FAILURE  # as in ``_expiry_of``
+            age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
+            if not age_ms or self.is_in_time(age_ms, run, first, outbox):
+                held += self._deliver(outbox, run, first, frame.timestamp, share, self)
+        return held
+
+    def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
+        """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
+        sizes = frame.bundle
+        if not sizes:
+            raise ProtocolViolation("malformed_frame", "an attachment that belongs to no run")
+        if sum(sizes) != len(attachment):
+            raise ProtocolViolation("malformed_frame", "a bundle of another size than its attachment")
+        self.reassembly.check_total(max(sizes))
+        left, end, is_lent = iter(sizes), 0, False
+        for run in frame.runs:
+            payloads, wants_views = run.payloads, self._wants_views(run)
+            is_lent = is_lent or wants_views
+            for index, size in zip(range(len(payloads)), left, strict=False):
+                payload = attachment[end : (end := end + size)]
+                payloads[index] = payload if wants_views else bytes(payload)  # type: ignore[assignment]  # any buffer
+        if is_lent and isinstance(attachment, memoryview):
+            self._lent.append(weakref.ref(attachment.obj))
+
+    def takes_bundles(self) -> bool:
+        """Whether the peer may send bundles: not while handlers keep views of several."""
+        if self._lent:
+            self._lent = [memory for memory in self._lent if memory() is not None]
+        return len(self._lent) < KEPT_BUNDLES
+
+    def _wants_views(self, run: Run) -> bool:
+        mailbox = self._table.dispatcher.mailboxes.get(run.to_agent)
+        return mailbox is not None and mailbox.takes_views and run.kind <= REQUEST and run.message_type < SEALED
 
     def is_in_time(self, age_ms: int, run: Run, first: int, outbox: Outbox) -> bool:
         """Subtract the age from the run's ttl. Returns False, and notes the loss, if the ttl has run out."""
@@ -719,10 +816,8 @@ class InboundSession:
         payload = self.reassembly.receive(total, offset, attachment)
         if payload is None or not self.is_in_time(frame.age_ms, run, frame.first, outbox):
             return 0
-        if not isinstance(payload, bytes):
-            mailbox = self._table.dispatcher.mailboxes.get(run.to_agent)
-            wants_view = mailbox is not None and mailbox.takes_views and run.kind <= REQUEST
-            payload = payload if wants_view and run.message_type < SEALED else bytes(payload)
+        if not isinstance(payload, bytes) and not self._wants_views(run):
+            payload = bytes(payload)
         run.payloads = [payload]  # type: ignore[list-item]  # of agents that take views, any buffer
         # The credit of its earlier chunks was returned when they arrived. The whole message uses credit until it is
         # handled.

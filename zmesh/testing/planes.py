@@ -179,7 +179,7 @@ class SimulatedInbound:
             return
         data, *attachments = frame.parts
         try:
-            self._receiver.receive_frame(sender, data, attachments[0] if attachments else None)
+            self._receiver.receive_frame(sender, data, b"".join(attachments) if attachments else None)
         except ProtocolViolation as violation:
             self._receiver.refuse(sender, violation)
             self._receiver.statistics.connections_cut += 1
