@@ -268,7 +268,7 @@ class KeyValueStore:
     def freeze(self) -> StoreSnapshot:
         """A copy of the present state, which later commands do not change.
 
-        This copies one table of references, and no values: about a millisecond for 100,000 keys.
+        This copies one list of references, and no values: about a millisecond for 100,000 keys.
         """
         leases = tuple(LeaseState(number, lease.ttl_ms, lease.answered) for number, lease in self._leases.items())
         answers = tuple(
@@ -276,7 +276,8 @@ class KeyValueStore:
             for number, lease in self._leases.items()
             for sequence, answer in lease.answers.items()
         )
-        return StoreSnapshot(self.applied, self.revision, self.last_lease, leases, answers, self._items.now.copy())
+        items = list(self._items.now.values())
+        return StoreSnapshot(self.applied, self.revision, self.last_lease, leases, answers, items)
 
     def restore(
         self, leases: tuple[LeaseState, ...], answers: tuple[SessionAnswer, ...], items: tuple[KeyValue, ...]
@@ -559,6 +560,7 @@ class OrderedKeys:
 
 HISTORY_EVENTS: Final = 10_000  # seconds of a busy store: a lost connection is back by then
 HISTORY_BYTES: Final = 64 * KIB * KIB  # of values: 128 of the largest
+SEARCHED_EVENTS: Final = 5 * HISTORY_EVENTS  # to look at so many, one by one, takes as long as to sort the history
 
 
 class Compacted(Struct, frozen=True, gc=False):
@@ -574,13 +576,17 @@ class EventHistory:
     none, so a store made from a snapshot begins its history there.
     """
 
-    __slots__ = ("_events", "_size", "oldest")
+    __slots__ = ("_by_key", "_events", "_searched", "_size", "_sorted_to", "oldest")
 
     def __init__(self, revision: int) -> None:
         """``revision`` is the last one whose events are not stored here."""
         self.oldest = revision + 1
         self._events: deque[KeyValue] = deque()
         self._size = 0
+        # Thousands of watches move at once when a member is lost, and each asks for its changes. For these:
+        self._by_key: list[tuple[str, int, KeyValue]] = []  # events with their keys and places, sorted,
+        self._sorted_to = 0  # up to this revision
+        self._searched = 0  # events that were looked at in vain since then
 
     def __len__(self) -> int:
         return len(self._events)
@@ -594,19 +600,41 @@ class EventHistory:
             gone = events.popleft()
             self._size -= len(gone.value)
             self.oldest = gone.mod_revision + 1
+            if self._by_key and self.oldest > self._sorted_to:
+                self._by_key = []
 
     def since(self, revision: int, watched: Read) -> tuple[KeyValue, ...] | Compacted:
         """The changes of a key, or of the keys with a prefix, from this revision on. Older events are not looked at."""
         if revision < self.oldest:
             return Compacted(self.oldest)
-        found = []
+        if self._searched > SEARCHED_EVENTS and self._events:
+            self._by_key = sorted([(event.key, place, event) for place, event in enumerate(self._events)])
+            self._sorted_to, self._searched = self._events[-1].mod_revision, 0
+        found, first, searched = [], max(revision, self._sorted_to + 1), 0
         for event in reversed(self._events):
-            if event.mod_revision < revision:
+            if event.mod_revision < first:
                 break
-            if event.key == watched.key if isinstance(watched, Get) else event.key.startswith(watched.prefix):
+            if _covers(watched, event.key):
                 found.append(event)
+            else:
+                searched += 1
+        self._searched += searched
         found.reverse()
-        return tuple(found)
+        return tuple(found if revision == first else self._sorted_since(revision, watched) + found)
+
+    def _sorted_since(self, revision: int, watched: Read) -> list[KeyValue]:
+        found = []
+        start = bisect_left(self._by_key, (watched.key if isinstance(watched, Get) else watched.prefix,))
+        for key, place, event in map(self._by_key.__getitem__, range(start, len(self._by_key))):
+            if not _covers(watched, key):
+                break
+            if event.mod_revision >= revision:
+                found.append((place, event))
+        return [event for _, event in sorted(found)]
+
+
+def _covers(watched: Read, key: str) -> bool:
+    return key == watched.key if isinstance(watched, Get) else key.startswith(watched.prefix)
 
 
 # -- snapshots ---------------------------------------------------------------------------------------------------------
@@ -653,36 +681,28 @@ class StoreSnapshot(Struct, frozen=True):
     last_lease: int
     leases: tuple[LeaseState, ...]
     answers: tuple[SessionAnswer, ...]
-    items: dict[str, KeyValue]
+    items: list[KeyValue]
 
     def pieces(self) -> Iterator[Piece]:
         """The whole state in order: leases, answers, keys. There is at least one piece."""
-        entries: list[LeaseState | SessionAnswer | KeyValue] = []
-        size = number = 0
-        for entry in self._entries():
-            if size >= PIECE_BYTES or len(entries) >= PIECE_ENTRIES:
-                yield self._piece(number, False, entries)
-                entries, size, number = [], 0, number + 1
-            entries.append(entry)
-            size += _size(entry)
-        yield self._piece(number, True, entries)
+        parts: tuple[list[Any], ...] = ([], [], [])
+        size = count = number = 0
+        for part, entries in zip(parts, (self.leases, self.answers, self.items), strict=True):
+            for entry in entries:
+                if size >= PIECE_BYTES or count >= PIECE_ENTRIES:
+                    yield self._piece(number, False, parts)
+                    size, count, number = 0, 0, number + 1
+                part.append(entry)
+                size += _size(entry)
+                count += 1
+        yield self._piece(number, True, parts)
 
-    def _entries(self) -> Iterator[LeaseState | SessionAnswer | KeyValue]:
-        yield from self.leases
-        yield from self.answers
-        yield from self.items.values()
-
-    def _piece(self, number: int, is_last: bool, entries: list[LeaseState | SessionAnswer | KeyValue]) -> Piece:
-        return Piece(
-            self.applied,
-            self.revision,
-            self.last_lease,
-            number,
-            is_last,
-            tuple(entry for entry in entries if isinstance(entry, LeaseState)),
-            tuple(entry for entry in entries if isinstance(entry, SessionAnswer)),
-            tuple(entry for entry in entries if isinstance(entry, KeyValue)),
-        )
+    def _piece(self, number: int, is_last: bool, parts: tuple[list[Any], ...]) -> Piece:
+        """Move the entries of ``parts`` into a piece."""
+        leases, answers, items = map(tuple, parts)
+        for part in parts:
+            part.clear()
+        return Piece(self.applied, self.revision, self.last_lease, number, is_last, leases, answers, items)
 
 
 def _size(entry: LeaseState | SessionAnswer | KeyValue) -> int:

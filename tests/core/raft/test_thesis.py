@@ -402,6 +402,7 @@ def behind(pieces: int) -> Group:
         group.write("a", f"{number}")
         group.run()
     assert raft.is_snapshot_due(group.now)
+    assert not raft.is_snapshot_due(group.now, least_entries=100)
     group.snapshot("a", pieces)
     assert not raft.is_snapshot_due(group.now)
     group.write("a", "after")

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zmesh.core import strong
 from zmesh.core.strong import (
     WINDOW,
     Command,
@@ -19,7 +18,6 @@ from zmesh.core.strong import (
     ExpireLeases,
     Get,
     GrantLease,
-    Items,
     KeyValue,
     KeyValueStore,
     LeaseGranted,
@@ -142,25 +140,6 @@ def events_of_last(store: KeyValueStore) -> tuple[KeyValue, ...]:
     events = store.events(store.revision, Range(""))
     assert isinstance(events, tuple)
     return events
-
-
-def test_a_snapshot_that_shares_its_table_would_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Shared(dict[str, KeyValue]):
-        def copy(self) -> Shared:
-            return self
-
-    class SharedItems(Items):
-        def __init__(self, revision: int = 0) -> None:
-            super().__init__(revision)
-            self.now = Shared()
-
-    monkeypatch.setattr(strong, "Items", SharedItems)
-    store = KeyValueStore()
-    store.apply(1, Txn((), (Put("a", b"1"),)))
-    frozen = store.freeze()
-    store.apply(2, Txn((), (Put("a", b"2"),)))
-    (piece,) = frozen.pieces()
-    assert piece.items[0].value == b"2"
 
 
 RELATIONS = {

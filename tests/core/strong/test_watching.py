@@ -109,3 +109,16 @@ def test_keys_are_in_order(block: int, monkeypatch: pytest.MonkeyPatch) -> None:
         assert list(ordered.under(prefix, after)) == wanted
 
     check()
+
+
+def test_a_history_that_many_watches_search_gives_the_same_changes() -> None:
+    history, events = EventHistory(0), []
+    for revision in range(1, 1200):
+        for key in (f"{revision % 7}/{revision % 3}", f"{revision % 5}"):
+            events.append(event(revision, key))
+            history.add(events[-1])
+        if revision % 10 == 0:  # often enough for the history to be sorted, and to grow afterwards
+            since = revision // 4
+            later = [each for each in events if each.mod_revision >= since]
+            assert history.since(since, Get("3")) == tuple(each for each in later if each.key == "3")
+            assert history.since(since, Range("3")) == tuple(each for each in later if each.key.startswith("3"))

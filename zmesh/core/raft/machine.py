@@ -197,14 +197,16 @@ class Raft:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def is_snapshot_due(self, now: float) -> bool:
-        """Whether the log has grown enough for a snapshot. None is due while a peer is receiving the last one."""
+    def is_snapshot_due(self, now: float, least_entries: int = 0) -> bool:
+        """Whether the log has grown enough for a snapshot. None is due while a peer is receiving the last one.
+
+        A large state machine passes ``least_entries``, so that each entry's share of a snapshot stays small.
+        """
         replica, role = self.replica, self._role
-        if isinstance(role, Leader) and role.is_sending_snapshot(now):
-            return False
         settings, waiting = replica.settings, replica.commit - replica.snapshot.index
         is_large = replica.log.size_bytes > settings.snapshot_bytes
-        return waiting >= settings.snapshot_entries or (waiting > 0 and is_large)
+        is_due = waiting >= max(settings.snapshot_entries, least_entries) or (waiting > 0 and is_large)
+        return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
 
     def snapshot_point(self) -> SnapshotPoint:
         """The position of the state machine once all effects are carried out, for a snapshot of it."""

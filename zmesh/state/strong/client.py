@@ -912,9 +912,15 @@ class WatchClient:
         members: Callable[[], Sequence[str]],
         check: Check = nothing_refused,
         pauses: Pauses | None = None,
+        own: str = "",
     ) -> None:
-        """``check`` raises ``Refused``, as for ``StrongClient``. Watches that it pauses are reported to ``pauses``."""
-        self._pauses = pauses
+        """``check`` raises ``Refused``, as for ``StrongClient``. Watches that it pauses are reported to ``pauses``.
+
+        A watch begins at this node, ``own``, if that is a member.
+        """
+        self._pauses, self._own = pauses, own
+        self._unconfirmed: dict[int, float] = {}  # by watch: until when its member must answer
+        self._asked: dict[str, None] = {}  # the members that may have watches
         self._loop, self._send, self._members, self._check = loop, send, members, check
         self._rights_news = asyncio.Event()
         self._thread = LoopThread(loop)
@@ -944,6 +950,7 @@ class WatchClient:
                 yield changes
         finally:
             self._unpause(watch)
+            self._unconfirmed.pop(number, None)
             if self._watches.pop(number, None) is not None and watch.node_id:
                 self._send(watch.node_id, CancelWatch(number))
 
@@ -980,10 +987,11 @@ class WatchClient:
             self._loop.call_later(WATCH_RETRY_S, self._begin, number)
             return
         self._turn += 1
-        watch.node_id = members[self._turn % len(members)]
+        watch.node_id = self._own if watch.is_new and self._own in members else members[self._turn % len(members)]
+        watch.is_new, self._asked[watch.node_id] = False, None
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
-        watch.confirm_by = self._loop.time() + watch.patience_s
+        self._unconfirmed[number] = self._loop.time() + watch.patience_s
         self._send(watch.node_id, WatchKeys(number, key, is_prefix, watch.since))
 
     def _pause(self, watch: _Watch, refusal: Refused) -> None:
@@ -1006,7 +1014,8 @@ class WatchClient:
             if isinstance(message, KeyEvents):  # the watch has moved, and that member was not told
                 self._send(node_id, CancelWatch(message.watch))
             return
-        watch.confirm_by, watch.patience_s = NEVER, CONFIRMATION.first_s
+        self._unconfirmed.pop(message.watch, None)
+        watch.patience_s = CONFIRMATION.first_s
         if isinstance(message, WatchBroken):
             self._broken(message, watch)
             return
@@ -1048,14 +1057,18 @@ class WatchClient:
     def review(self) -> bool:
         """Move watches away from members that are not listed, or have not answered. Returns whether some still must."""
         if self._watches:
-            members = self._members()
-            for number, watch in list(self._watches.items()):
-                if watch.node_id and watch.node_id not in members:
-                    self._begin(number)
-                elif watch.node_id and self._loop.time() > watch.confirm_by:
-                    watch.patience_s = CONFIRMATION.longer(watch.patience_s)
-                    self._begin(number, watch.node_id)
-        return any(watch.confirm_by != NEVER for watch in self._watches.values())
+            members, now = self._members(), self._loop.time()
+            if any(name not in members for name in self._asked):
+                self._asked = dict.fromkeys(name for name in self._asked if name in members)
+                for number, watch in list(self._watches.items()):
+                    if watch.node_id and watch.node_id not in members:
+                        self._begin(number)
+            for number in [number for number, until in self._unconfirmed.items() if now > until]:
+                del self._unconfirmed[number]
+                if (silent := self._watches.get(number)) is not None and silent.node_id:
+                    silent.patience_s = CONFIRMATION.longer(silent.patience_s)
+                    self._begin(number, silent.node_id)
+        return bool(self._unconfirmed)
 
     def close(self, error: NetworkError) -> None:
         """End all watches with ``error``."""
@@ -1073,4 +1086,4 @@ class _Watch:
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.waiting = 0
         self.may_pause = self.is_paused = False  # while the policy forbids it
-        self.confirm_by, self.patience_s = NEVER, CONFIRMATION.first_s
+        self.is_new, self.patience_s = True, CONFIRMATION.first_s

@@ -18,6 +18,7 @@ from zmesh.core.raft import (
     Apply,
     Compact,
     EntryKind,
+    EntryRun,
     InstallSnapshot,
     Persist,
     Raft,
@@ -35,6 +36,7 @@ from zmesh.core.raft import (
     StorePiece,
     VoteAnswer,
     VoteRequest,
+    count_entries,
 )
 from zmesh.core.strong import (
     Command,
@@ -93,6 +95,8 @@ NEVER: Final = float("inf")
 TICK_S: Final = 0.001
 ROOM_S: Final = 1.0  # between two snapshots that are to make room on a full disk
 FAILED_S: Final = 1.0  # how long a failed write is given as the reason for turning requests away
+APPLIED_AT_ONCE: Final = 1024  # entries in one turn of the loop: about ten milliseconds
+KEYS_AN_ENTRY: Final = 4  # of a snapshot, at most, for each entry since the last one: else writes slow down with size
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
 
@@ -124,6 +128,8 @@ class Member:
         self._loop, self._clock, self._file, self._send, self._server = loop, clock, file, send, server
         self.machine = Raft(clock(), file.node_id, file.group_id, file.take_stored(), rng, settings)
         self.pending = PendingRequests(loop, clock, self.machine, self.perform)
+        # committed entries, and the reads behind them, that wait for later turns of the loop
+        self._backlog: deque[Apply | ReadsReady] = deque()
         self._restoring: SnapshotLoader | None = None
         self._pieces = 0
         # the last message and its encoding, since several members may get it
@@ -142,6 +148,11 @@ class Member:
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows."""
         return self.machine.role is Role.LEADER
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether ``store`` still lacks committed entries, as after a start with a long log."""
+        return bool(self._backlog)
 
     @property
     def failure(self) -> str:
@@ -225,9 +236,35 @@ class Member:
         self._file.install(effect, self._pieces)
 
     def _restore(self, _effect: Restore) -> None:
+        self._backlog = deque(each for each in self._backlog if not isinstance(each, Apply))
         if self._restoring is not None:
             self.store, self._restoring = self._restoring.store, None
         self._server.restored()
+
+    def _committed(self, effect: Apply) -> None:
+        if not self._backlog and count_entries(effect.runs) <= APPLIED_AT_ONCE:
+            self._apply(effect)
+            return
+        if not self._backlog:
+            self._loop.call_soon(self._catch_up)
+        first = effect.first
+        for term, kind, payloads in effect.runs:
+            for at in range(0, len(payloads), APPLIED_AT_ONCE):
+                self._backlog.append(Apply(first + at, (EntryRun(term, kind, payloads[at : at + APPLIED_AT_ONCE]),)))
+            first += len(payloads)
+
+    def _catch_up(self) -> None:
+        """Apply a part of the backlog. Heartbeats and votes get their turn before the next one."""
+        left = APPLIED_AT_ONCE
+        while self._backlog and left > 0 and not self._is_closed:
+            effect = self._backlog.popleft()
+            if isinstance(effect, Apply):
+                left -= count_entries(effect.runs)
+                self._apply(effect)
+            else:
+                self.pending.readable(effect.ticket, True)
+        if self._backlog and not self._is_closed:
+            self._loop.call_soon(self._catch_up)
 
     def _apply(self, effect: Apply) -> None:
         index = effect.first
@@ -238,7 +275,8 @@ class Member:
                 self._server.applied((), term)
             index += len(payloads)
         now = self._clock()
-        if not self._is_storing and (self.machine.is_snapshot_due(now) or (self._needs_room and now >= self._room_at)):
+        is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_AN_ENTRY)
+        if is_due or (self._needs_room and now >= self._room_at):
             self.store_snapshot()
 
     def _apply_commands(self, first: int, term: int, payloads: list[bytes]) -> None:
@@ -249,7 +287,10 @@ class Member:
         self.pending.applied(first, term, results)
 
     def _reads_ready(self, effect: ReadsReady) -> None:
-        self.pending.readable(effect.ticket, True)
+        if self._backlog:
+            self._backlog.append(effect)
+        else:
+            self.pending.readable(effect.ticket, True)
 
     def _reads_lost(self, effect: ReadsLost) -> None:
         self.pending.readable(effect.ticket, False)
@@ -267,11 +308,14 @@ class Member:
 
     def store_snapshot(self) -> None:
         """Write a snapshot of the store as it is now, in the background."""
-        if not self._is_storing:
+        if not self._is_storing and not self._backlog:
             self._is_storing = True
             self._tasks.spawn(self._store_snapshot(), "a snapshot of the strong store")
 
     async def _store_snapshot(self) -> None:
+        if self._backlog:  # the store is not at the machine's point; the last entries ask again
+            self._is_storing = False
+            return
         point, snapshot = self.machine.snapshot_point(), self.store.freeze()
         needs_room, self._needs_room = self._needs_room, False  # only a snapshot frees the room of deleted values
         try:
@@ -310,7 +354,7 @@ class Member:
         StorePiece: _store_piece,
         InstallSnapshot: _install,
         Restore: _restore,
-        Apply: _apply,
+        Apply: _committed,
         ReadPiece: _read_piece,
         Compact: _compact,
         ReadsReady: _reads_ready,
@@ -453,7 +497,7 @@ def _answer(readers: Iterable[Readable], is_readable: bool) -> None:
 # -- answers to other nodes --------------------------------------------------------------------------------------------
 
 WRITES: Final = frozenset({Put, Delete})
-MAX_WATCHES: Final = 10_000  # the limit for one node
+MAX_WATCHES: Final = 50_000  # of one node at one member: about 50 MB
 # how long there must be no leader before watches are moved to other members; most elections are shorter
 ALONE_S: Final = 2.0
 
@@ -468,7 +512,7 @@ class StrongServer:
         self._member: Member | None = None
         self._watches: WatchServer | None = None
         # numbers of the watches, by the node and the number that it uses
-        self._numbers: dict[tuple[str, int], int] = {}
+        self._numbers: dict[str, dict[int, int]] = {}
         self._leases: LeaseTimers | None = None  # set while this node leads
         self._term = 0
         self._follows = asyncio.Event()
@@ -486,7 +530,7 @@ class StrongServer:
     @property
     def watchers(self) -> list[str]:
         """The nodes that watch keys here."""
-        return list(dict.fromkeys(node_id for node_id, _ in self._numbers))
+        return [node_id for node_id, numbers in self._numbers.items() if numbers]
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -534,19 +578,19 @@ class StrongServer:
         self._open_member.pending.read(readable)
 
     def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
-        watches, own = self._watches, sum(name == node_id for name, _ in self._numbers)
-        if watches is None or own >= MAX_WATCHES:
+        self._unwatch(node_id, CancelWatch(message.watch), reply)
+        watches, numbers = self._watches, self._numbers.setdefault(node_id, {})
+        if watches is None or len(numbers) >= MAX_WATCHES:
             raise ProtocolViolation("too_many_watches", f"a node watches {MAX_WATCHES} keys and prefixes at most")
 
         def tell(revision: int, events: list[KeyValue]) -> None:
             if revision < 0:
-                self._numbers.pop((node_id, message.watch), None)
+                numbers.pop(message.watch, None)
                 reply(WatchBroken(message.watch, 0))
             else:
                 reply(KeyEvents(message.watch, revision, events))
 
         watched = Range(message.key) if message.is_prefix else Get(message.key)
-        self._unwatch(node_id, CancelWatch(message.watch), reply)
         if self._is_alone(self._clock()):
             reply(WatchBroken(message.watch, 0))
             return
@@ -554,18 +598,19 @@ class StrongServer:
         if isinstance(number, Compacted):
             reply(WatchBroken(message.watch, number.oldest))
         else:
-            self._numbers[node_id, message.watch] = number
+            numbers[message.watch] = number
 
     def _unwatch(self, node_id: str, message: CancelWatch, _reply: Reply) -> None:
-        number = self._numbers.pop((node_id, message.watch), None)
+        number = self._numbers.get(node_id, {}).pop(message.watch, None)
         if number is not None and self._watches is not None:
             self._watches.remove(number)
 
     def node_lost(self, node_id: str, reply: Reply) -> None:
         """End the watches of a node, which may have missed the last changes. It starts them again if it needs them."""
-        for name, watch in [key for key in self._numbers if key[0] == node_id]:
-            self._unwatch(name, CancelWatch(watch), reply)
+        for watch in list(self._numbers.get(node_id, ())):
+            self._unwatch(node_id, CancelWatch(watch), reply)
             reply(WatchBroken(watch, 0))
+        self._numbers.pop(node_id, None)
 
     def _manage(self, node_id: str, message: ManageGroup, reply: Reply) -> None:
         member = self._open_member

@@ -159,7 +159,7 @@ class StrongService:
         self._requests: GroupRequests = GroupRequests(
             self._loop, clock, self._send, self.members, attendance.missing, lambda: attendance.absence
         )
-        self._watches = WatchClient(self._loop, self._send, self.members, self._check, Pauses(incidents))
+        self._watches = WatchClient(self._loop, self._send, self.members, self._check, Pauses(incidents), self._own)
         self.client = StrongClient(
             lease_clock,
             self._requests,
@@ -245,7 +245,9 @@ class StrongService:
 
     def _send(self, node_id: str, message: StrongMessage) -> None:
         self._alarms.stir()
-        if node_id == self._own:
+        if node_id == self._own and isinstance(message, SubmitCommands | SubmitReads | CommandResults):
+            self._receive(node_id, message)  # they are only noted, and nobody is called back in this turn of the loop
+        elif node_id == self._own:
             self._loop.call_soon(self._receive, node_id, message)
         else:
             # changes must arrive in order, or some would be missed
@@ -485,6 +487,8 @@ class StrongService:
 
     def _review_members(self, now: float, member: Member, heirs: Sequence[str] | None = None) -> None:
         """As the leader, make the next change towards the members that the group should have."""
+        if member.is_behind:
+            return
         status, seating = member.status(), _seating_in(member)
         if not status.configuration.is_joint:
             self._readmit(status)
