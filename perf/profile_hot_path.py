@@ -30,7 +30,7 @@ from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailbox import DEFAULT_LIMIT, Batch, Mailbox, MailboxLimits, ParkedBytes, RunningHandlers
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
 from zmesh.messaging.tracing import Tracing
-from zmesh.model import AgentMessage, Overflow, now_ms
+from zmesh.model import AgentMessage, MessagePriority, MessageType, Overflow, now_ms
 from zmesh.process.alarms import Alarms
 from zmesh.process.loop import LoopThread
 from zmesh.statistics import Counters
@@ -139,7 +139,8 @@ class Bench:
         messenger = cast("Any", SimpleNamespace(**sending, **requesting))
         mailbox = Mailbox(SENDER, None, handlers, statistics, losses, 1, terms, monotonic, tracing)
         self.agent = Agent(messenger, mailbox, (), {})
-        self.agent._remember_route(RECEIVER, Route(self.outbox, Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0))
+        usual = MessageType.COMMAND, MessagePriority.NORMAL, 0
+        self.agent._routes.remember(Route(self.outbox, Kind.MESSAGE, RECEIVER, SENDER, *usual))
         self.sending, self.receiving = SendSession(WINDOW_BYTES), ReceiveSession(4 * 1024 * 1024)
         self.run = new_run()
         self.data = encode(new_frame([self.run]))

@@ -9,8 +9,8 @@ from pathlib import Path
 import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, link_of, until
 from zmesh import LossCause
-from zmesh.messaging.routing import plain_route
-from zmesh.wire.data import AskOutcome
+from zmesh.messaging.outbox import Route
+from zmesh.wire.data import AskOutcome, Kind
 from zmesh.wire.limits import ATTACHMENT_BYTES, LAST_CHUNK_BYTES
 
 ROOT = Path(__file__).parents[2]
@@ -42,7 +42,7 @@ async def test_an_unknown_agent_a_failing_handler_and_a_closed_agent_are_told_ap
         await until(lambda: causes(b)[1:] == [LossCause.AGENT_CLOSED], "what waited is in the ledger")
         assert (b.losses()[1].message_id, b.losses()[1].count) == (receipts[0].message_id, 3)
         link = link_of(a, "b")
-        link.append(plain_route(link, 11, 7), b"for nobody")
+        link.append(Route(link, Kind.MESSAGE, 11, 7, 1, 1, 0), b"for nobody")
         await until(lambda: causes(b)[2:] == [LossCause.UNKNOWN_AGENT], "what came for nobody is in the ledger")
         assert (b.statistics().lost_handler_error, b.statistics().lost_agent_closed) == (1, 3)
         assert b.statistics().lost_unknown_agent == 1

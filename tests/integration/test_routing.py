@@ -14,7 +14,8 @@ import zmesh
 from tests.integration.meshes import PATIENCE_S, Mesh, in_loop, statistics, until
 from zmesh import Capability, Choice
 from zmesh.core.routing import FAILURES_IN_A_ROW, Breaker
-from zmesh.messaging.routing import MAX_STRETCH, Router
+from zmesh.messaging.message_routes import MAX_STRETCH
+from zmesh.messaging.routing import Router
 
 WORK = "work"
 FIRST = 100  # the ids of the agents that work

@@ -2,8 +2,9 @@
 agents of a node.
 
 The path of a message: ``Agent.send`` appends it to the outbox of its route, which numbers it. Nothing more is needed
-while the route is known and there is credit. Otherwise ``Agent.send`` calls ``Messenger.send``, which finds the route
-and waits for credit. The outbox (``messaging/outbox.py``) is flushed once in each turn of the event loop.
+while the route is known (``messaging/message_routes.py``) and there is credit. Otherwise ``Agent.send`` calls
+``Messenger.send``, which finds the route and waits for credit. The outbox (``messaging/outbox.py``) is flushed once in
+each turn of the event loop.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ from zmesh.messaging.groups.publishing import Groups
 from zmesh.messaging.groups.queues import Queues
 from zmesh.messaging.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox
+from zmesh.messaging.message_routes import MessageRoutes, on_terms
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
 from zmesh.messaging.places import PlacesByAgent
 from zmesh.messaging.requester import Requester, RequestOptions, Terms, terms_of
 from zmesh.messaging.requests import DEADLINE, OnProgress
 from zmesh.messaging.routing import (
     COUNTED,
-    CapabilityRoute,
     LoadCarrier,
     LoadReports,
     RouteInfo,
@@ -79,7 +80,6 @@ _USUAL: Final = Terms()
 _REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
 _SECONDS: Final = (float, int)  # the types of a timeout; ``check_seconds`` refuses others
-MAX_CAPABILITY_ROUTES: Final = 1024  # capabilities, each with its key, whose routes one agent remembers
 ANNOUNCE_AGENT_S: Final = 1e-4  # between announcements, for each agent of the node
 MAX_AGENTS: Final = 10_000  # on one node
 NEWCOMER_S: Final = 5.0  # for the record of a new agent: it takes up to 1 s, in a large mesh up to 3 s
@@ -113,8 +113,9 @@ class Agent:
         self._thread = messenger.thread
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
-        self._routes: dict[object, Route] = {}  # of plain sends, by destination; emptied when the mesh changes
-        self._capability_routes: dict[object, CapabilityRoute] = {}  # of plain sends by capability
+        self._routes = MessageRoutes(messenger.max_message_bytes)
+        self._inline_bytes = self._routes.most_bytes
+        self._by_agent, self._by_capability = self._routes.by_agent, self._routes.by_capability
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
         self._most_bytes = messenger.max_message_bytes
@@ -155,30 +156,32 @@ class Agent:
             return await self._messenger.send_sealed(self, to, payload, priority, ttl_ms, message_type, durable)
         if durable:
             return await self._messenger.send_durable(self, to, payload, priority, ttl_ms, message_type)
+        if self._tracing.is_on and self._tracing.applies():
+            return await self._messenger.send_traced(self, to, payload, priority, ttl_ms, message_type)
         try:
-            if to in self._routes and priority is _NORMAL and not ttl_ms and message_type is _COMMAND:
-                route = self._routes[to]
-                outbox = route.outbox
-                budget = outbox.budget
-                if budget > 0 and type(payload) is bytes and (size := len(payload)) <= INLINE_BYTES:
-                    payloads = route.payloads
-                    if payloads is None:
-                        payloads = outbox.open_run(route)
-                    payloads.append(payload)
-                    outbox.budget = budget - size - RECORD_OVERHEAD_BYTES
-                    number = outbox.next_record
-                    outbox.next_record = number + 1
-                    return Receipt(outbox, number)
-            elif (
-                (by_capability := self._capability_routes.get(to)) is not None
-                and (priority is _NORMAL and not ttl_ms and message_type is _COMMAND)
-                and (receipt := by_capability.send(payload)) is not None
-            ):
-                return receipt
+            route = self._by_agent.get(to)
         except TypeError:  # a list has no hash
             check_destination(to)
             raise
-        return await self._messenger.send(self, to, payload, priority, ttl_ms, message_type)
+        if route is None:
+            found = self._by_capability.get(to)
+            receipt = None if found is None else found.send(payload, priority, ttl_ms, message_type, None)
+        elif (
+            priority is route.priority
+            and ttl_ms is route.ttl_ms  # a float that is equal would be an error
+            and message_type is route.message_type
+            and (budget := (outbox := route.outbox).budget) > 0
+            and type(payload) is bytes
+            and (size := len(payload)) <= self._inline_bytes
+        ):
+            (route.payloads or outbox.open_run(route)).append(payload)
+            outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
+            number = outbox.next_record
+            outbox.next_record = number + 1
+            return Receipt(outbox, number)
+        else:
+            receipt = self._routes.send_at_once(self.agent_id, to, payload, priority, ttl_ms, message_type)
+        return receipt or await self._messenger.send(self, to, payload, priority, ttl_ms, message_type)
 
     async def request(
         self,
@@ -223,7 +226,7 @@ class Agent:
         else:
             check_agent_id(to)
             answer = requester.ask(int(to), payload, terms, timeout_s, on_progress)
-        return await (requester.traced(to, payload, answer) if self._tracing.is_on else answer)
+        return await (requester.traced(to, payload, answer) if self._tracing.has_spans else answer)
 
     def stream(
         self,
@@ -297,14 +300,14 @@ class Agent:
                 "leave key out: a durable message has none, and a sealed one would show it to every node that keeps it"
             )
         agent_id, groups = self.agent_id, self._groups
-        if not (sealed or durable or self._tracing.is_on):
+        if not (sealed or durable or self._tracing.has_spans):
             return await groups.publish(agent_id, group, payload, key)
         publish: Callable[..., Awaitable[Receipt]] = (
             groups.publish_sealed if sealed else partial(groups.publish, key=key)
         )
         if durable:
             publish = partial(self._messenger.recipients.publish, is_sealed=sealed)
-        if self._tracing.is_on:
+        if self._tracing.has_spans:
             return await self._tracing.send("publish", group, agent_id, payload, publish, agent_id, group, payload)
         return await publish(agent_id, group, payload)
 
@@ -312,7 +315,7 @@ class Agent:
         """Send to every other agent of the mesh."""
         self._messenger.check_open(self)
         agent_id, publish = self.agent_id, self._groups.publish
-        if self._tracing.is_on:
+        if self._tracing.has_spans:
             return await self._tracing.send("publish", None, agent_id, payload, publish, agent_id, None, payload)
         return await publish(agent_id, None, payload)
 
@@ -420,36 +423,18 @@ class Agent:
             await self._messenger.unregister(self.agent_id)
 
     def plain_route(self, to: int) -> Route | None:
-        """The cached route for plain sends to agent ``to``; None if there is none."""
-        route = self._routes.get(to)
+        """The cached route of messages without a trace to agent ``to``; None if there is none."""
+        route = self._by_agent.get(to)
         return route if route is not None and route.outbox.closed is None else None
 
     def forget_routes(self) -> None:
         """Discard all cached routes. The node calls this when the mesh has changed."""
         self._routes.clear()
         self._requester.routes.clear()
-        self._capability_routes.clear()
 
     def forget_route(self, to: int) -> None:
         """Discard the cached route of sends to agent ``to``, and those of all capabilities."""
-        self._routes.pop(to, None)
-        self._capability_routes.clear()
-
-    def _remember_route(self, to: int, route: Route) -> None:
-        """Cache ``route`` for plain sends to agent ``to``."""
-        if route.to_agent in route.outbox.full_mailboxes or self._tracing.is_on:
-            return  # the hot path can neither wait for a full mailbox, nor trace
-        self._routes[to] = route
-        self._messenger.routing[self] = None
-
-    def _remember_capability(self, to: Capability, router: Router) -> None:
-        """Let plain sends to this capability take the hot path from now on."""
-        if to in self._capability_routes or self._tracing.is_on:
-            return
-        if len(self._capability_routes) >= MAX_CAPABILITY_ROUTES:
-            self._capability_routes.clear()  # most are probably for sessions, each with its own key
-        self._capability_routes[to] = CapabilityRoute(router, self.agent_id, to)
-        self._messenger.routing[self] = None
+        self._routes.forget(to)
 
     def __repr__(self) -> str:
         return f"Agent({self.agent_id}, capabilities={list(self.capabilities)})"
@@ -503,7 +488,7 @@ Sending = Callable[Concatenate["Messenger", Agent, int | Capability, bytes, Give
 
 
 def _in_span(send: Sending[Given]) -> Sending[Given]:
-    """Give each message that this method of ``Messenger`` sends a span of its own, while tracing is on."""
+    """Give each message that this method of ``Messenger`` sends a span of its own, if the program traces."""
 
     def sent(
         self: Messenger,
@@ -514,7 +499,7 @@ def _in_span(send: Sending[Given]) -> Sending[Given]:
         *terms: Given.args,
         **others: Given.kwargs,
     ) -> Awaitable[Receipt]:
-        if not self.tracing.is_on:
+        if not self.tracing.has_spans:
             return send(self, agent, to, payload, *terms, **others)
         tracing = self.tracing.send
         return tracing("send", to, agent.agent_id, payload, send, self, agent, to, payload, *terms, **others)
@@ -567,6 +552,7 @@ class Messenger:
         self._announcing: asyncio.TimerHandle | None = None
         self._announced_at = 0.0
         self.routing: dict[Agent, None] = {}  # agents with cached routes
+        self._labelled = MessageRoutes(runtime.max_message_bytes)  # those of ``send_message``
         self._chance = Random(f"agents of {runtime.node_id} {runtime.incarnation}")  # seeded: a simulation repeats it
         self._loads = LoadReports(runtime, plane.mailboxes, control, self.router, self._choosable)
         self._handler_concurrency = handler_concurrency
@@ -574,7 +560,6 @@ class Messenger:
         self._left = False
         self._full_mailboxes.on_full.append(self._pace)
         runtime.access.on_sender.append(self._note_sender)
-        self.tracing.on_start.append(self.forget_routes)
 
     # -- agents ------------------------------------------------------------------------------------------------------
 
@@ -735,6 +720,7 @@ class Messenger:
         for agent in self.routing:
             agent.forget_routes()
         self.routing.clear()
+        self._labelled.clear()
         if self._newcomers:
             home_of = self._registry.home_of
             self._newcomers = {one: where for one, where in self._newcomers.items() if home_of(one) is None}
@@ -754,7 +740,24 @@ class Messenger:
 
     # -- point to point ----------------------------------------------------------------------------------------------
 
-    @_in_span
+    async def send_traced(
+        self,
+        agent: Agent,
+        to: int | Capability,
+        payload: bytes,
+        priority: MessagePriority,
+        ttl_ms: int,
+        message_type: MessageType,
+    ) -> Receipt:
+        """Send a message that gets a span, or belongs to a trace."""
+        tracing, from_agent = self.tracing, agent.agent_id
+        span = tracing.begin("send", to, from_agent, payload)
+        if span is None or not span.is_recording():  # only its headers matter
+            trace = tracing.headers(span)
+            if receipt := agent._routes.send_at_once(from_agent, to, payload, priority, ttl_ms, message_type, trace):
+                return receipt
+        return await tracing.send_in(span, partial(self.send, agent, to, payload, priority, ttl_ms, message_type))
+
     async def send(
         self,
         agent: Agent,
@@ -766,7 +769,6 @@ class Messenger:
     ) -> Receipt:
         """Send a message that the hot path cannot: the first to its agent, a large one, or one without credit."""
         data = checked_payload(payload, self._runtime.max_message_bytes)
-        is_plain = message_type is MessageType.COMMAND and priority is MessagePriority.NORMAL and not ttl_ms
         if not self._peers.have_told:
             check_terms(agent.agent_id, message_type, priority, ttl_ms)
             ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
@@ -774,11 +776,13 @@ class Messenger:
             return await self._send_by_capability(agent, to, data, priority, ttl_ms, message_type)
         while True:
             self.check_open(agent)
-            route = agent.plain_route(to) if is_plain else None
+            route = agent.plain_route(to) if type(to) is int else None
             if route is None:
-                route = self._route(agent.agent_id, to, Kind.MESSAGE, message_type, priority, ttl_ms)
-                if is_plain:
-                    agent._remember_route(to, route)
+                route = self._route(agent.agent_id, to, message_type, priority, ttl_ms)
+            else:
+                route = on_terms(route, agent.agent_id, priority, ttl_ms, message_type, self.tracing.headers())
+            agent._routes.remember(route)
+            self.routing[agent] = None
             try:
                 return Receipt(route.outbox, await self._append(route, data))
             except PeerLost:
@@ -802,8 +806,9 @@ class Messenger:
         check_terms(from_agent, message_type, priority, ttl_ms)
         self.check_open(agent)
         waits_alone = len(payload) > INLINE_BYTES or ttl_ms or priority > MessagePriority.NORMAL
-        if message_type is MessageType.COMMAND and priority is MessagePriority.NORMAL and not ttl_ms:
-            agent._remember_capability(to, router)
+        checked_capability(to.name)
+        agent._routes.remember_capability(router, from_agent, to)
+        self.routing[agent] = None
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
         while True:
             self.check_open(agent)
@@ -833,8 +838,9 @@ class Messenger:
 
         Raises ``PeerLost``, and ``MessageFailed`` if the ttl runs out first.
         """
-        if not route.ttl_ms:
+        if not route.ttl_ms or (len(payload) <= LAST_CHUNK_BYTES and has_room(route.outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
+        route = route.copy()  # waiting uses up its ttl
         ttl_ms, to_node = route.ttl_ms, route.outbox.origin.node_id
         expires_at = self._runtime.clock() + ttl_ms / 1000
         try:
@@ -872,7 +878,7 @@ class Messenger:
         return outbox.append(route, payload)
 
     def _spend_ttl(self, route: Route, expires_at: float | None) -> None:
-        """Subtract the time waited from the ttl. A route with a ttl is used for one message only."""
+        """Subtract the time waited from the ttl of a route that is this message's own."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
 
@@ -908,7 +914,7 @@ class Messenger:
         if is_durable:
             checked_payload(data, ATTACHMENT_BYTES, "the limit of a durable message")
             return await self._durable.send(from_agent, to_agent, data, message_type, priority, ttl_ms, is_sealed=True)
-        route = self._route(from_agent, to_agent, Kind.MESSAGE, message_type, priority, ttl_ms)
+        route = self._route(from_agent, to_agent, message_type, priority, ttl_ms)
         route.message_type += SEALED
         return Receipt(route.outbox, await self._append(route, data))
 
@@ -942,27 +948,29 @@ class Messenger:
         chosen = self.router.choose(to, agent.agent_id).agent_id
         return await self._durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, to)
 
-    async def send_message(self, message: AgentMessage) -> Receipt:
+    def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
         """Send a message that the caller has made, with its own id and timestamp."""
-        if self.tracing.is_on:
+        if self.tracing.has_spans:
             to, from_agent = message.to_agent, message.from_agent
-            return await self.tracing.send("send", to, from_agent, message.payload, self._send_message, message)
-        return await self._send_message(message)
+            return self.tracing.send("send", to, from_agent, message.payload, self._send_message, message)
+        return self._send_message(message)
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
-        data = checked_payload(message.payload, self._runtime.max_message_bytes)
-        if message.to_agent is None:
-            return await self.groups.broadcast_message(message, data)
-        label = checked_label(message)
+        from_agent, to, data = message.from_agent, message.to_agent, message.payload
+        if to is None:
+            return await self.groups.broadcast_message(message, checked_payload(data, self.max_message_bytes))
+        message_type, priority, ttl_ms = message.message_type, message.priority, message.ttl
+        label, trace = checked_label(message), self.tracing.headers() if self.tracing.is_on else None
+        if receipt := self._labelled.send_at_once(from_agent, to, data, priority, ttl_ms, message_type, trace, label):
+            return receipt
+        data = checked_payload(data, self.max_message_bytes)
         if not self._peers.have_told:
-            check_terms(message.from_agent, message.message_type, message.priority, message.ttl)
-            check_destination(message.to_agent)
-            await self._peers.wait_for_agent(message.to_agent, message.ttl / 1000 if message.ttl else inf)
-        route = self._route(
-            message.from_agent, message.to_agent, Kind.MESSAGE, message.message_type, message.priority, message.ttl
-        )
-        number = await self._append(route, data, label)
-        return Receipt(route.outbox, number, message.message_id)
+            check_terms(from_agent, message_type, priority, ttl_ms)
+            check_destination(to)
+            await self._peers.wait_for_agent(to, ttl_ms / 1000 if ttl_ms else inf)
+        route = self._route(from_agent, to, message_type, priority, ttl_ms)
+        self._labelled.remember(route)
+        return Receipt(route.outbox, await self._append(route, data, label), message.message_id)
 
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer) -> None:
         """See ``Agent.reply``."""
@@ -979,17 +987,11 @@ class Messenger:
             await rest
 
     def _route(
-        self,
-        from_agent: int,
-        to: int,
-        kind: Kind,
-        message_type: MessageType,
-        priority: MessagePriority,
-        ttl_ms: int,
+        self, from_agent: int, to: int, message_type: MessageType, priority: MessagePriority, ttl_ms: int
     ) -> Route:
         check_terms(from_agent, message_type, priority, ttl_ms)
-        terms = int(message_type), int(priority), ttl_ms, self.tracing.headers()
-        return Route(self._outbox_to(to), kind, to, from_agent, *terms)
+        trace = self.tracing.headers()
+        return Route(self._outbox_to(to), Kind.MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace)
 
     def _outbox_to(self, agent_id: int) -> Outbox:
         check_agent_id(agent_id)

@@ -19,6 +19,7 @@ from zmesh.messaging.mailbox import FREE, Batch, Creditor, Mailboxes
 from zmesh.messaging.outbox import FullMailboxes, Outbox, of_trace, queued_messages, received_messages, stream_messages
 from zmesh.messaging.requests import REFUSED, Requests
 from zmesh.messaging.runtime import NodeRuntime, unsealed
+from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.sealing import purpose_of_message
 from zmesh.wire.data import (
     SEALED,
@@ -119,6 +120,7 @@ class RecordDispatcher:
         origin, end = outbox.origin, first + length
         batch = Batch(messages, length, creditor, answers_to, share, deadline, False, origin, first, end, run.priority)
         batch.is_stream, batch.is_of_link = kind is STREAM, origin.node_id != self._runtime.node_id
+        batch.trace = trace or NO_TRACE
         if mailbox.drops and not batch.is_of_link:
             batch.creditor = FREE
         return mailbox.deliver(batch)

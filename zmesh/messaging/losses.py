@@ -10,6 +10,8 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from zmesh.core.life import Loss, LossCause, LossLedger, shortened
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.requests import UNKNOWN_AGENT
@@ -56,12 +58,11 @@ class Losses:
         """
         counter = f"lost_{cause}"
         setattr(self._statistics, counter, getattr(self._statistics, counter) + count)
-        message_id = ids[0] if count == 1 and ids and ids[0] else f"{prefix}{first:x}"
         here = self._node_id
         loss = Loss(
             cause,
             self.wall_ms(),
-            message_id,
+            f"{prefix}{first:x}",
             count,
             here if from_node is None else from_node,
             here if to_node is None else to_node,
@@ -69,7 +70,11 @@ class Losses:
             to_agent,
             shortened(detail),
         )
-        self.ledger.add(loss, prefix, first, ids)
+        if len(ids) != count:
+            self.ledger.add(loss, prefix, first, ids)
+            return
+        for number, given in enumerate(ids, first):  # a range would name none of them
+            self.ledger.add(replace(loss, message_id=given or f"{prefix}{number:x}", count=1), prefix, number, [given])
 
     def note_received(
         self, cause: LossCause, messages: Sequence[ReceivedMessage], to_agent: int, detail: str = ""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from copy import copy
 from functools import partial
 from math import inf
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 import msgspec
 
@@ -46,7 +46,7 @@ from zmesh.messaging.losses import Losses
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions
 from zmesh.messaging.requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.tracing import Tracing
+from zmesh.messaging.tracing import NO_TRACE, TraceHeaders, Tracing
 from zmesh.model import AgentMessage, Overflow
 from zmesh.process.alarms import Alarms
 from zmesh.security.access import explain_refusal, explain_refused_message
@@ -161,12 +161,13 @@ class Mailbox:
         in_hand = 0
         self._current = batch
         begin = self._run if batch.answers_to is None else self._answer
-        if self._tracing.is_on:
+        if is_traced := self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
         if batch.deadline is not None and batch.answers_to is None:
             batch.messages = self._failures.in_time(batch.messages, batch.deadline, self.clock)
         while (task := self._starter.step(handling := begin(batch))) is not None:
-            message = inspect.getcoroutinelocals(handling)["message"]
+            waiting = cast("Any", handling).cr_await if is_traced else handling
+            message = inspect.getcoroutinelocals(waiting)["message"]
             self._handlers.began(task, message, batch.answers_to)
             batch.turn += 1
             in_hand += self._hold(batch, message)
@@ -232,7 +233,11 @@ class Mailbox:
         self._watched.review(origin, numbers, lambda number: find(origin, number) is not None)
 
     async def _trace(self, begin: Callable[[Batch], Coroutine[Any, Any, None]], batch: Batch) -> None:
-        """Run ``begin``, which is ``_run`` or ``_answer``, with a span for each message."""
+        """Run ``begin``, which is ``_run`` or ``_answer``, in the trace of each message, and with its span."""
+        if batch.trace and (scope := self._tracing.without_spans(batch.trace)) is not None:
+            with scope:
+                await begin(batch)
+            return
         turn = batch.turn
         for message in batch.messages:
             batch.take_alone(message)
@@ -539,6 +544,7 @@ class Batch(msgspec.Struct, gc=False):
     is_stream: bool = False  # these requests are for streams
     response_options: dict[int, ResponseOptions] | None = None  # by request
     is_of_link: bool = False  # its credit is that of a link, which all agents of this node share
+    trace: TraceHeaders | None = None  # if all messages are known to have the same: their headers, or ``NO_TRACE``
     lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
 
     def cancel(self, numbers: dict[int, None]) -> int:

@@ -18,6 +18,7 @@ from asyncio import Future
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count, repeat
 from math import inf
+from operator import add
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec import Struct
@@ -33,12 +34,12 @@ from zmesh.wire.data import (
     NodeNote,
     PaceNote,
     Run,
+    TracedRun,
     TraceHeaders,
     checked_progress,
     encode_failure,
     encode_node_note,
     trace_of,
-    traced,
 )
 from zmesh.wire.limits import ANSWERS_IN_FRAME, FRAME_BYTES, INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
 
@@ -221,7 +222,6 @@ class Route:
         ttl_ms: int,
         trace: TraceHeaders | None = None,
     ) -> None:
-        """A route with a ``trace`` is used for one message only."""
         self.outbox = outbox
         self.kind = kind
         self.to_agent = to_agent
@@ -231,6 +231,11 @@ class Route:
         self.ttl_ms = ttl_ms
         self.trace = trace
         self.payloads: list[bytes] | None = None  # of this route's open run, if it has one
+
+    def copy(self) -> Route:
+        """A route with the same fields, and without an open run."""
+        terms = self.message_type, self.priority, self.ttl_ms, self.trace
+        return Route(self.outbox, self.kind, self.to_agent, self.from_agent, *terms)
 
     @property
     def mailbox(self) -> int | None:
@@ -256,6 +261,8 @@ class OpenRequest(Struct, eq=False):
 
 
 Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
+LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
+TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the run that they need
 # Looked up once: they are on the hot path.
 REQUEST, REPLY, FAILURE, CANCEL, WATCH = Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.CANCEL, Kind.WATCH
 
@@ -277,8 +284,10 @@ class Outbox(SendQueue):
         "_gathered",
         "_gathered_from",
         "_gathering",
+        "_ids",
         "_note_route",
         "_open_route",
+        "_timestamps",
         "correlations",
         "earliest_deadline",
         "full_mailboxes",
@@ -307,6 +316,8 @@ class Outbox(SendQueue):
         self._about: Route | None = None  # the route that ``append_about`` used last
         self.runs: list[Run] = []
         self.correlations: list[int] = []
+        self._ids: list[str] = []  # with ``_timestamps``: the columns of the last run whose messages have labels
+        self._timestamps: list[int] = []
         self.next_record = 1
         self.requests: dict[int, OpenRequest] = {}  # by number; ``end_run`` adds those that are gathered
         self._gathered: list[list[OpenRequest]] = []  # those of the last runs, which have no numbers yet
@@ -463,11 +474,13 @@ class Outbox(SendQueue):
 
     def _add_run(self, route: Route) -> Run:
         kind = route.kind
-        run = Run(kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, [], None)
+        make = Run if route.trace is None else TracedRun
+        run = make(kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, [])
         if REPLY <= kind <= FAILURE or CANCEL <= kind <= WATCH:
             run.correlations = self.correlations = []
-        if route.trace is not None:
-            run = traced(run, route.trace)
+        if isinstance(run, TracedRun) and route.trace is not None:
+            run.trace = route.trace
+            self.budget -= len("".join(route.trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
         self.runs.append(run)
         return run
 
@@ -486,13 +499,18 @@ class Outbox(SendQueue):
         return runs
 
     def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:
-        """Like ``append``, for a message with an id and a timestamp that the caller chose. It gets a run of its own."""
-        self.open_run(route)
-        run = self.runs[-1]
-        run.ids, run.timestamps = [label[0]], [label[1]]
-        number = self.append(route, payload)
-        self.end_run()
-        return number
+        """Like ``append``, for a message with an id and a timestamp that the caller chose.
+
+        The other messages of its route must have them too.
+        """
+        if route.payloads is None:
+            self.open_run(route)
+            self._ids, self._timestamps = self.runs[-1].ids, self.runs[-1].timestamps = [], []
+        message_id, timestamp = label
+        self._ids.append(message_id)
+        self._timestamps.append(timestamp)
+        self.budget -= len(message_id.encode()) + LABEL_OVERHEAD_BYTES
+        return self.append(route, payload)
 
     def append_note(self, note: NodeNote) -> None:
         """Send the other node a note, even without credit: notes are small, and some of them bring credit."""
@@ -822,7 +840,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     @property
     def trace_headers(self) -> dict[str, str]:
-        return self._trace or {}
+        return {} if self._trace is None else self._trace.copy()  # other messages have the same
 
     def __reduce__(self) -> tuple[type[AgentMessage], tuple[object, ...]]:
         fields = (getattr(self, name) for name in AgentMessage.__struct_fields__)
@@ -899,7 +917,7 @@ def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
     high, low = divmod(first, 4096)
     if not high or low + amount > 4096:
         return (f"{prefix}{number:x}" for number in range(first, first + amount))
-    return map(f"{prefix}{high:x}".__add__, _LOW_DIGITS[low : low + amount])
+    return map(add, repeat(f"{prefix}{high:x}"), _LOW_DIGITS[low : low + amount])
 
 
 def stream_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Coroutine
-from copy import copy
 from functools import lru_cache, partial
 from math import inf
 from typing import Any, Final, TypedDict
@@ -158,7 +157,7 @@ class Requester:
         """What ``open`` does if the route is cached and nothing makes the request wait; else None."""
         ttl_ms, least_s, most_s = self._ttl
         route = self.routes.get((to, terms, ttl_ms))
-        if route is None or not least_s < timeout_s <= most_s or self._tracing.is_on:
+        if route is None or not least_s < timeout_s <= most_s or (self._tracing.is_on and self._tracing.applies()):
             return None
         outbox = route.outbox
         if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES:
@@ -186,7 +185,7 @@ class Requester:
             outbox.add_request(request, data)
         else:
             outbox.add_large_request(request, number)
-        if self._tracing.has_spans:
+        if self._tracing.has_spans and self._tracing.is_recording():
             self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.number_of(request):x}")
         return request
 
@@ -209,7 +208,7 @@ class Requester:
         outbox = route.outbox
         await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
         if len(data) > INLINE_BYTES:
-            return await outbox.send_large(copy(route), data, None, offset)  # it uses up the ttl of its route
+            return await outbox.send_large(route.copy(), data, None, offset)  # it uses up the ttl of its route
         await outbox.wait_for_room(len(data), route.priority, route.mailbox)
         return None
 
@@ -258,4 +257,4 @@ class Requester:
     ) -> Coroutine[Any, Any, AgentMessage]:
         to = chosen.agent_id
         answer = self.ask(to, data, terms, timeout_s if timeout_s > 0 else LEAST_TIMEOUT_S, on_progress, chosen)
-        return self.traced(to, data, answer) if self._tracing.is_on else answer
+        return self.traced(to, data, answer) if self._tracing.has_spans else answer

@@ -1,8 +1,7 @@
 """Routing by capability: chooses the agent that gets a message or a request.
 
 ``Router`` chooses, by the strategies and circuit breakers of ``zmesh.core.routing``. The candidates for a capability
-are determined once after each change of the mesh. ``CapabilityRoute`` is for plain messages. ``LoadReports`` tells
-other nodes how busy the agents here are.
+are determined once after each change of the mesh. ``LoadReports`` tells other nodes how busy the agents here are.
 """
 
 from __future__ import annotations
@@ -26,17 +25,14 @@ from zmesh.core.routing import (
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
 from zmesh.interfaces import Loads
 from zmesh.messaging.arguments import checked_capability
-from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.late_links import LateLinks
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Mailboxes
-from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.model import Capability, Choice, MessagePriority, MessageType
+from zmesh.model import Capability, Choice
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
-from zmesh.wire.data import Kind
-from zmesh.wire.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 
 logger = logging.getLogger("zmesh.messaging.routing")
 
@@ -388,104 +384,7 @@ def _key(capability: Capability, from_agent: int) -> str:
 
 CHOICES: Final = dict.fromkeys(Choice)
 UNKEYED: Final = frozenset(Choice).difference(KEYED)
-
-
-MAX_STRETCH: Final = 64  # messages in a row to one agent
-EVENNESS: Final = 4  # a stretch is at most a quarter of what each agent has had without a pause, and one message
-PAUSE_S: Final = 0.1  # longer than a wait for credit takes
-UNENDING: Final = 1 << 30  # the key alone decides
 COUNTED: Final = (Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO)  # they count messages that are not acknowledged
-
-
-class CapabilityRoute:
-    """The plain sends of one agent to one capability, at nearly the speed of sends by id.
-
-    Successive messages to one agent share a run in the frame, which costs several times less than a run for each. So
-    the longer an agent sends without a pause, the more messages in a row go to the same destination: one at a time at
-    first, and later up to a quarter of what each destination has had, at most ``MAX_STRETCH``. A change of the mesh
-    ends this object, and the next send makes another.
-    """
-
-    __slots__ = (
-        "_capability",
-        "_chosen_at",
-        "_destination",
-        "_from_agent",
-        "_is_counted",
-        "_left",
-        "_route",
-        "_router",
-        "_routes",
-        "_sent",
-        "_stretch",
-    )
-
-    def __init__(self, router: Router, from_agent: int, capability: Capability) -> None:
-        self._router = router
-        self._from_agent = from_agent
-        self._capability = capability
-        self._is_counted = capability.choice in COUNTED
-        self._routes: dict[Destination, Route] = {}
-        self._destination: Destination | None = None
-        self._route: Route | None = None
-        self._stretch = self._left = 0  # messages in a row for the chosen agent, and how many are left to send
-        self._sent = 0  # since the last pause, before those in a row
-        self._chosen_at = 0.0
-
-    def send(self, payload: bytes) -> Receipt | None:
-        """Append to the outbox of the chosen agent. Returns None if the message is large or has to wait.
-
-        Raises ``UnknownAgent``.
-        """
-        if type(payload) is not bytes or (size := len(payload)) > INLINE_BYTES:
-            return None
-        route = self._route
-        if route is None or not self._left or route.payloads is None:
-            route = self._choose()
-        outbox = route.outbox
-        budget = outbox.budget
-        if budget <= 0 or outbox.full_mailboxes:
-            return None
-        self._left -= 1
-        payloads = route.payloads
-        if payloads is None:
-            payloads = outbox.open_run(route)
-        payloads.append(payload)
-        outbox.budget = budget - size - RECORD_OVERHEAD_BYTES
-        number = outbox.next_record
-        outbox.next_record = number + 1
-        return Receipt(outbox, number)
-
-    def _choose(self) -> Route:
-        self._end_stretch()
-        destination, outbox = self._router.choose_open(self._capability, self._from_agent)
-        route = self._routes.get(destination)
-        if route is None or route.outbox is not outbox:
-            route = self._routes[destination] = plain_route(outbox, destination.agent_id, self._from_agent)
-        self._destination, self._route = destination, route
-        if self._capability.choice in KEYED:
-            self._stretch = UNENDING
-        else:
-            now = self._router.clock()
-            if now - self._chosen_at > PAUSE_S:
-                self._sent = 0
-            self._chosen_at = now
-            self._stretch = min(1 + self._sent // (EVENNESS * len(self._routes)), MAX_STRETCH)
-        self._left = self._stretch
-        return route
-
-    def _end_stretch(self) -> None:
-        """Count what was sent since the last choice as outstanding, until it is acknowledged."""
-        destination, route, count = self._destination, self._route, self._stretch - self._left
-        self._sent += count
-        if self._is_counted and count and destination is not None and route is not None:
-            self._router.sent(destination, route.outbox, route.outbox.next_record - 1, count)
-        self._stretch = self._left = 0
-
-
-def plain_route(outbox: Outbox, to_agent: int, from_agent: int) -> Route:
-    """The route of messages with default options."""
-    return Route(outbox, Kind.MESSAGE, to_agent, from_agent, MessageType.COMMAND, MessagePriority.NORMAL, 0)
 
 
 LOADS_INTERVAL_S: Final = 0.1  # heartbeats leave every 0.1 s at most

@@ -4,19 +4,23 @@ A program that traces has imported OpenTelemetry's API and set a tracer provider
 node whose program does not trace passes on the traces of others, from the first message that belongs to one. Until
 either happens ``is_on`` is False, nothing is imported, and nothing is added to a message.
 
-While it is on, agents cache no routes for messages, nor for requests that belong to a trace. So each of these has a
-route and a run of its own, which carry its headers.
+Messages in the same trace context share their headers, and so their route and their run. Spans are made only where one
+may be recorded: not without a tracer provider, and not within a trace that the sampler has dropped.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 from asyncio import CancelledError
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sized
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, ParamSpec, Protocol, TypeVar
+from functools import cache, lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
+
+from msgspec import Struct
 
 from zmesh.model import AgentMessage, Capability
 from zmesh.version import __version__
@@ -25,6 +29,7 @@ from zmesh.wire.limits import MAX_TRACE_CHARS, MAX_TRACE_HEADERS
 if TYPE_CHECKING:
     from opentelemetry import context, propagate, trace  # noqa: TC004  # ``_import_api`` imports them
     from opentelemetry.context import Context
+    from opentelemetry.propagators.textmap import TextMapPropagator
     from opentelemetry.trace import Span, SpanKind, Tracer
 
 API: Final = "opentelemetry.trace"
@@ -34,6 +39,24 @@ EVERYBODY: Final = "everybody"  # the destination of a broadcast
 TraceHeaders = dict[str, str]  # such as "traceparent": what OpenTelemetry's propagators make and read
 Destination = int | Capability | str | None  # an agent, a capability, a group, or all agents
 Given = ParamSpec("Given")
+NO_TRACE: Final[TraceHeaders] = {}
+NO_SCOPE: Final = nullcontext()
+SAMPLED: Final = 1  # among the flags of a trace
+W3C_HEADERS: Final = frozenset(("traceparent", "tracestate", "baggage"))  # of OpenTelemetry's default propagators
+_TRACEPARENT: Final = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
+_FOLLOWS_PARENTS: Final = re.compile(  # how the SDK describes such samplers
+    r"AlwaysOffSampler|ParentBased\{.*,remoteParentNotSampled:AlwaysOffSampler,"
+    r"localParentSampled:\w+,localParentNotSampled:AlwaysOffSampler\}"
+)
+_BUFFERS: Final = (bytes, bytearray, memoryview)
+
+# Set by ``_import_api``.
+_current_context: Callable[[], Context]
+_SPAN_KEY: str  # under which a context has its span
+_CLIENT: SpanKind
+_SERVER: SpanKind
+_PRODUCER: SpanKind
+_CONSUMER: SpanKind
 
 
 class HasId(Protocol):
@@ -49,6 +72,33 @@ ReceiptT = TypeVar("ReceiptT", bound=HasId)
 _BEFORE_READING: Final[ContextVar[Context | None]] = ContextVar("zmesh_before_reading", default=None)
 
 
+class TraceContext(Struct):
+    """A context of OpenTelemetry, and what follows from it for all messages that are sent or handled in it."""
+
+    where: Context
+    headers: TraceHeaders | None
+    is_dropped: bool  # no span in it would be recorded
+
+
+class Scope:
+    """Makes a context the current one within ``with``. Ends ``span`` afterwards, with the error if there is one."""
+
+    __slots__ = ("_span", "_token", "_where")
+
+    def __init__(self, where: Context, span: Span | None = None) -> None:
+        self._where, self._span = where, span
+
+    def __enter__(self) -> None:
+        self._token = context.attach(self._where)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        context.detach(self._token)
+        if self._span is not None:
+            if error is not None:
+                _note_error(self._span, error)
+            self._span.end()
+
+
 class Tracing:
     """The spans of one node. Used on the loop's thread.
 
@@ -57,15 +107,16 @@ class Tracing:
 
     def __init__(self, node_id: str) -> None:
         self.is_on = False
-        self.on_start: list[Callable[[], None]] = []  # called once, when it is turned on
+        self.has_spans = False  # the program has a tracer provider
+        # While ``is_on``: true if a message that is sent now may get a span, or may belong to a trace.
+        self.applies: Callable[[], object] = bool
         self._node_id = node_id
         self._is_missing = False  # OpenTelemetry's API is not installed
-        self._tracer: Tracer | None = None  # None if the program has no tracer provider: then there are no spans
+        self._tracer: Tracer | None = None
+        self._follows_parents = False  # the sampler drops every span whose parent is not sampled
+        self._sending: TraceContext | None = None  # that of the last message sent
+        self._receiving: TraceContext | None = None  # and of the last one received
         self._traces: OrderedDict[str, str] = OrderedDict()  # ids of traces, by message id
-
-    @property
-    def has_spans(self) -> bool:
-        return self._tracer is not None
 
     def review(self, _now: float = 0.0) -> None:
         """Check whether the program has set a tracer provider, and start tracing if so."""
@@ -74,7 +125,10 @@ class Tracing:
             provider = trace.get_tracer_provider()
             if not isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):
                 self._tracer = trace.get_tracer("zmesh", __version__)
-                self._turn_on()
+                self._follows_parents = _follows_parents(getattr(provider, "sampler", None))
+                self._sending = self._receiving = None
+                self.is_on = self.has_spans = True
+                self.applies = lambda: True
 
     def follow(self) -> None:
         """Start to pass on traces, because a message has arrived that belongs to one."""
@@ -84,23 +138,45 @@ class Tracing:
             except ImportError:
                 self._is_missing = True
             else:
-                self._turn_on()
-
-    def _turn_on(self) -> None:
-        if not self.is_on:
-            self.is_on = True
-            for callback in self.on_start:
-                callback()
+                self.is_on, self.applies = True, _current_context
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
-    def headers(self) -> TraceHeaders | None:
-        """The headers with which a message's receiver continues the current trace; None outside of any trace."""
-        if not self.is_on or not trace.get_current_span().get_span_context().is_valid:
+    def headers(self, span: Span | None = None) -> TraceHeaders | None:
+        """The headers with which a message's receiver continues the current trace; None outside of any trace.
+
+        ``span`` is the message's own, if it is not the current one. Nobody may change the result.
+        """
+        if not self.is_on:
             return None
-        headers: TraceHeaders = {}
-        propagate.inject(headers)
-        return limited(headers) or None
+        where = _current_context()
+        if span is not None:
+            return _headers_of(span, where)
+        if not where:
+            return None
+        known = self._sending_in(where)
+        if known.headers is None:
+            known.headers = _headers_of(trace.get_current_span(where), where)
+        return known.headers
+
+    def _sending_in(self, where: Context) -> TraceContext:
+        known = self._sending
+        if known is None or known.where is not where:
+            known = self._sending = TraceContext(where, None, self._is_dropped(trace.get_current_span(where)))
+        return known
+
+    def _is_dropped(self, parent: Span) -> bool:
+        if not self._follows_parents or parent.is_recording():
+            return False
+        found = parent.get_span_context()
+        return found.is_valid and not found.trace_flags & SAMPLED
+
+    def begin(self, operation: str, to: Destination, from_agent: int, payload: object) -> Span | None:
+        """The span of something that is sent now, if it needs one. The caller must end it."""
+        if self._tracer is None or ((where := _current_context()) and self._sending_in(where).is_dropped):
+            return None
+        kind = _CLIENT if operation in ("request", "stream") else _PRODUCER  # these wait for an answer
+        return self._start(operation, "send", to, kind, payload, where, from_agent)
 
     async def send(
         self,
@@ -114,41 +190,34 @@ class Tracing:
         **options: Given.kwargs,
     ) -> ReceiptT:
         """Send a message in a span of its own: call ``send`` with the rest of the arguments."""
-        span = self._begin_to_send(operation, to, from_agent, payload)
+        return await self.send_in(self.begin(operation, to, from_agent, payload), partial(send, *args, **options))
+
+    async def send_in(self, span: Span | None, send: Callable[[], Awaitable[ReceiptT]]) -> ReceiptT:
+        """Send a message in the span that ``begin`` has returned for it, and end the span."""
         if span is None:
-            return await send(*args, **options)
-        with _within(span, context.get_current()):
-            receipt = await send(*args, **options)
-            self._sent(span, receipt.message_id)
+            return await send()
+        with Scope(_with_span(span, _current_context()), span):
+            receipt = await send()
+            if span.is_recording():
+                self._sent(span, receipt.message_id)
             return receipt
 
-    @contextmanager
-    def request(self, to: Destination, from_agent: int, payload: object) -> Iterator[None]:
+    def request(self, to: Destination, from_agent: int, payload: object) -> AbstractContextManager[None]:
         """Put the request that is made within this context in a span, until it is answered."""
-        span = self._begin_to_send("request", to, from_agent, payload)
-        if span is None:
-            yield
-        else:
-            with _within(span, context.get_current()):
-                yield
+        span = self.begin("request", to, from_agent, payload)
+        return NO_SCOPE if span is None else Scope(_with_span(span, _current_context()), span)
 
     def begin_stream(self, to: Destination, from_agent: int, payload: object) -> Span | None:
         """Like ``request``, for a stream, whose parts run ``within`` the span. The caller must ``end`` it."""
-        return self._begin_to_send("stream", to, from_agent, payload)
+        return self.begin("stream", to, from_agent, payload)
 
-    def _begin_to_send(self, operation: str, to: Destination, from_agent: int, payload: object) -> Span | None:
-        waits = operation in ("request", "stream")  # for an answer
-        kind = trace.SpanKind.CLIENT if waits else trace.SpanKind.PRODUCER
-        return self._start(operation, "send", to, kind, payload, context.get_current(), str(from_agent))
-
-    @contextmanager
-    def within(self, span: Span) -> Iterator[None]:
+    def within(self, span: Span) -> Scope:
         """Make a span of ``begin_stream`` the current one."""
-        token = context.attach(trace.set_span_in_context(span))
-        try:
-            yield
-        finally:
-            context.detach(token)
+        return Scope(_with_span(span, _current_context()))
+
+    def is_recording(self) -> bool:
+        """Whether the current span is recorded."""
+        return trace.get_current_span().is_recording()
 
     def end(self, span: Span, error: BaseException | None = None) -> None:
         """End a span of ``begin_stream``. ``error`` is the reason if the stream has failed."""
@@ -166,24 +235,19 @@ class Tracing:
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def handling(self, message: AgentMessage, *, is_request: bool) -> Iterator[None]:
+    def without_spans(self, headers: TraceHeaders) -> Scope | None:
+        """The scope in which all messages with these headers are handled; None if each needs a span."""
+        known = self._received_with(headers)
+        return Scope(known.where) if known.is_dropped or self._tracer is None else None
+
+    def handling(self, message: AgentMessage, *, is_request: bool) -> AbstractContextManager[None]:
         """Run the handler of a message in a span, or at least in the trace that the message belongs to."""
         headers = message.trace_headers
         if self._tracer is None and not headers:
-            yield
-            return
-        where = _context_of(headers)
-        span = self._received("process", message, where, is_request=is_request)
-        if span is not None:
-            with _within(span, where):
-                yield
-            return
-        token = context.attach(where)
-        try:
-            yield
-        finally:
-            context.detach(token)
+            return NO_SCOPE
+        known = self._received_with(headers)
+        span = self._received("process", message, known, is_request=is_request)
+        return Scope(known.where) if span is None else Scope(_with_span(span, known.where), span)
 
     def read(self, message: AgentMessage | None) -> None:
         """Put the current task, which has read a message by iterating, in the message's trace until it reads another
@@ -196,13 +260,23 @@ class Tracing:
                 context.attach(before)
                 _BEFORE_READING.set(None)
             return
-        _BEFORE_READING.set(context.get_current())
-        where = _context_of(message.trace_headers)
-        span = self._received("receive", message, where, is_request=False)
+        headers = message.trace_headers
+        if not (headers or self.applies()):
+            return
+        _BEFORE_READING.set(_current_context())
+        known = self._received_with(headers)
+        span = self._received("receive", message, known, is_request=False)
         if span is not None:
             span.end()
-            where = trace.set_span_in_context(span, where)
-        context.attach(where)
+        context.attach(known.where if span is None else _with_span(span, known.where))
+
+    def _received_with(self, headers: TraceHeaders) -> TraceContext:
+        known = self._receiving
+        if known is None or known.headers != headers:
+            where = _context_of(headers)
+            is_dropped = _SPAN_KEY in where and self._is_dropped(cast("Span", where[_SPAN_KEY]))
+            known = self._receiving = TraceContext(where, headers, is_dropped)
+        return known
 
     def failed(self, error: BaseException) -> None:
         """Record the exception that the handler of the current span has raised."""
@@ -218,11 +292,8 @@ class Tracing:
         if not self.is_on or _is_in_other_trace(headers):
             yield
             return
-        token = context.attach(_context_of(headers))
-        try:
+        with Scope(_context_of(headers)):
             yield
-        finally:
-            context.detach(token)
 
     # -- which trace a message belongs to ------------------------------------------------------------------------------
 
@@ -239,11 +310,13 @@ class Tracing:
 
     # -- spans ---------------------------------------------------------------------------------------------------------
 
-    def _received(self, operation: str, message: AgentMessage, where: Context, *, is_request: bool) -> Span | None:
+    def _received(self, operation: str, message: AgentMessage, known: TraceContext, *, is_request: bool) -> Span | None:
+        if self._tracer is None or known.is_dropped:
+            return None
         to = message.group if message.group is not None else message.to_agent
-        kind = trace.SpanKind.SERVER if is_request else trace.SpanKind.CONSUMER
-        span = self._start(operation, operation, to, kind, message.payload, where, str(message.from_agent))
-        if span is not None:
+        kind = _SERVER if is_request else _CONSUMER
+        span = self._start(operation, operation, to, kind, message.payload, known.where, message.from_agent)
+        if span is not None and span.is_recording():
             span.set_attribute("zmesh.from_node", message.sender_node or self._node_id)
             self._sent(span, message.message_id)
         return span
@@ -256,7 +329,7 @@ class Tracing:
         kind: SpanKind,
         payload: object,
         where: Context,
-        from_agent: str,
+        from_agent: int,
     ) -> Span | None:
         """The names are those of OpenTelemetry's conventions for messaging."""
         if self._tracer is None:
@@ -268,8 +341,8 @@ class Tracing:
             "messaging.operation.type": operation_type,
             "messaging.destination.name": destination,
             "messaging.client.id": self._node_id,
-            "messaging.message.body.size": len(payload) if isinstance(payload, Sized) else 0,
-            "zmesh.from_agent": from_agent,
+            "messaging.message.body.size": len(payload) if isinstance(payload, _BUFFERS) else 0,
+            "zmesh.from_agent": str(from_agent),
         }
         is_random = isinstance(to, int) and to >= FIRST_RANDOM_ID
         return self._tracer.start_span(
@@ -303,23 +376,61 @@ def _import_api() -> None:
     global context, propagate, trace
     from opentelemetry import context, propagate, trace
 
+    _look_up()
+
+
+@cache
+def _look_up() -> None:
+    """Look up once what each message needs."""
+    global _current_context, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER  # they are imports
+    context.detach(token := context.attach(context.get_current()))
+    variable = getattr(token, "var", None)
+    # ``get_current`` reads this variable, in two calls of Python that would cost each message a tenth more.
+    _current_context = variable.get if isinstance(variable, ContextVar) else context.get_current
+    (_SPAN_KEY,) = trace.set_span_in_context(trace.INVALID_SPAN, context.Context())
+    kinds = trace.SpanKind
+    _CLIENT, _SERVER, _PRODUCER, _CONSUMER = kinds.CLIENT, kinds.SERVER, kinds.PRODUCER, kinds.CONSUMER
+
+
+def _follows_parents(sampler: Any) -> bool:
+    """Whether a sampler is known to drop every span whose parent is not sampled, as the SDK's default does."""
+    is_of_sdk = type(sampler).__module__.startswith("opentelemetry.sdk.")
+    return is_of_sdk and _FOLLOWS_PARENTS.fullmatch(sampler.get_description()) is not None
+
+
+def _with_span(span: Span, where: Context) -> Context:
+    return context.Context({**where, _SPAN_KEY: span})
+
+
+# The propagators take longer than all the rest of a message. So a ``traceparent`` that stands alone is written and read
+# here, unless the program has chosen other propagators.
+
+
+@lru_cache(1)
+def _is_w3c(propagator: TextMapPropagator) -> bool:
+    return "traceparent" in propagator.fields and W3C_HEADERS.issuperset(propagator.fields)
+
+
+def _headers_of(span: Span, where: Context) -> TraceHeaders | None:
+    found = span.get_span_context()
+    if not found.is_valid:
+        return None
+    if len(where) == (_SPAN_KEY in where) and not found.trace_state and _is_w3c(propagate.get_global_textmap()):
+        return {"traceparent": "00-%032x-%016x-%02x" % (found.trace_id, found.span_id, found.trace_flags)}  # noqa: UP031  # twice as fast
+    headers: TraceHeaders = {}
+    propagate.inject(headers, _with_span(span, where))
+    return limited(headers) or None
+
 
 def _context_of(headers: Mapping[str, str]) -> Context:
-    return propagate.extract(headers, context.Context()) if headers else context.Context()
-
-
-@contextmanager
-def _within(span: Span, where: Context) -> Iterator[None]:
-    """Make a span the current one, and end it."""
-    token = context.attach(trace.set_span_in_context(span, where))
-    try:
-        yield
-    except BaseException as error:
-        _note_error(span, error)
-        raise
-    finally:
-        context.detach(token)
-        span.end()
+    if not headers:
+        return context.Context()
+    found = _TRACEPARENT.fullmatch(headers.get("traceparent", "")) if len(headers) == 1 else None
+    if found is None or not _is_w3c(propagate.get_global_textmap()):
+        return propagate.extract(headers, context.Context())
+    trace_id, span_id, flags = found.groups()
+    parent = trace.SpanContext(int(trace_id, 16), int(span_id, 16), True, trace.TraceFlags(int(flags, 16)))
+    return context.Context({_SPAN_KEY: trace.NonRecordingSpan(parent)})
 
 
 def _note_error(span: Span, error: BaseException) -> None:
