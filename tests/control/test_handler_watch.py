@@ -3,7 +3,7 @@
 import threading
 
 from tests.integration.meshes import in_loop
-from zmesh.control.thread import BLOCKED_S, FREE_S, HandlerWatch
+from zmesh.control.thread import BLOCKED_PULSES, FREE_S, HandlerWatch
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import SharedPlaneState
 
@@ -21,7 +21,7 @@ async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_fr
     thread.start()
     begun.wait()
     watch = HandlerWatch(log, state, thread.ident, least_wait_s=0.0)
-    for _ in range(BLOCKED_S + 2 * FREE_S):
+    for _ in range(BLOCKED_PULSES + 2 * FREE_S):
         watch.review()
     found = log.problems()
     release.set()

@@ -230,6 +230,11 @@ class ZapHandler:
                 if answer is not None:
                     self._answer((frames[0], frames[3]), *answer)
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether ``review`` will have something to do."""
+        return bool(self._held or self.strangers)
+
     def review(self) -> None:
         """Refuse requests that have waited for ``HOLD_S``, and report keys still unknown after the grace period.
 

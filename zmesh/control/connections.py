@@ -286,14 +286,18 @@ class ControlLinks:
         for node_id in list(self.open_links):
             self.close(node_id, GOODBYE_LINGER_MS if flush else 0)
 
-    def review(self) -> None:
-        """Report connections that have been down for ``CONNECT_PATIENCE_S``. Call this once a second."""
+    def review(self) -> bool:
+        """Report connections that have been down for ``CONNECT_PATIENCE_S``. Call this each second until all are up.
+
+        Returns whether they are.
+        """
         now = self._clock()
         for node_id, link in list(self.open_links.items()):
             link.connector.review()
             if not link.is_connected and link.patience_until <= now:
                 link.patience_until = now + CONNECT_PATIENCE_S
                 self._on_down(node_id)
+        return all(link.is_connected for link in self.open_links.values())
 
     def _open(self, node_id: str) -> _Link | None:
         route = self._routes.get(node_id)

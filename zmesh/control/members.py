@@ -63,7 +63,6 @@ from zmesh.transport.zeromq import has_input
 from zmesh.wire.control import decode_membership, encode_membership, encode_record
 
 FRAMES_PER_TURN: Final = 1000  # after so many frames, timers get their turn
-REVIEW_INTERVAL_S: Final = 1.0
 READ_OUT_S: Final = 0.5  # after a node is cut off: by then, all that it had sent has been read and dropped
 CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is recorded
 T = TypeVar("T")
@@ -197,7 +196,7 @@ class Members:
         self._forget_after_s = settings.forget_after_s
         self._returning: dict[str, float] = {}  # when frames from expelled names are accepted again
         self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
-        self._review_at = clock()
+        self.has_news = True  # whether ``review`` is needed within a second
         self._contact_at = clock()
         self._was_near = True  # at any time since the last review: only then do notices wait for routes
         self._noted_view = 0  # the digest of the view whose members were recorded last
@@ -280,6 +279,8 @@ class Members:
             self.plane_state.loads[sender] = message.loads
             if message.digest == self.machine.view.digest:
                 self._confirmed_ms = self.heard_ms[sender]
+        else:
+            self.has_news = True
         self._do(self.machine.receive(self._clock(), sender, message))
 
     def connection_closed(self, descriptor: int) -> None:
@@ -296,7 +297,7 @@ class Members:
         if due is None:
             return None
         probe_due = self._probes.next_deadline()
-        return min(due, self._review_at, due if probe_due is None else probe_due)
+        return min(due, due if probe_due is None else probe_due, *self._returning.values())
 
     def handle_timeout(self) -> None:
         now = self._clock()
@@ -306,9 +307,6 @@ class Members:
         if (due := self.machine.next_deadline()) is not None and due <= now:
             self._note_data_traffic()
             self._do(self.machine.handle_timeout(self._clock()))
-        if self._review_at <= now:
-            self._review_at = now + REVIEW_INTERVAL_S
-            self._review(now)
 
     def _note_data_traffic(self) -> None:
         """Tell the protocol which nodes the data plane has heard, before it suspects any."""
@@ -320,8 +318,9 @@ class Members:
             self.heard_ms.update(dict.fromkeys(heard, now_ms()))
             self._do(self.machine.heard(self._clock(), heard))
 
-    def _review(self, now: float) -> None:
+    def review(self, now: float) -> None:
         """Retry missing routes, and close connections that are idle or lead to nodes that are long gone."""
+        self.has_news = False
         self.refresh_rulings()
         view = self.machine.view
         is_news = view.is_near and view.digest != self._noted_view  # in a wide mesh this would be every second
@@ -330,6 +329,7 @@ class Members:
         was_near, self._was_near = self._was_near, view.is_near
         for alive in self._notices.without_route() if was_near or view.is_near else ():
             if view.is_near:
+                self.has_news = True
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
         self._routes.review()
@@ -510,6 +510,7 @@ class Members:
         for effect in effects:
             match effect:
                 case NotifyMember():
+                    self.has_news = True
                     self._member_changed(effect)
                 case NotifyRecord():
                     self._record_came(effect.alive, effect.record)

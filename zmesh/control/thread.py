@@ -30,6 +30,7 @@ from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, Loads, SharedPlaneState
 from zmesh.messaging import mailbox
 from zmesh.model import now_ms
+from zmesh.process.alarms import PULSE_S, pulse_s
 from zmesh.process.memory import RETURN_S, return_freed_memory
 from zmesh.security import Identity, Verifier
 from zmesh.security.certificates import check_signature
@@ -203,6 +204,7 @@ class ControlPlane:
 STOOD_STILL_S: Final = 3.0  # after so much silence, other nodes have begun to suspect this one
 
 LEAST_USE: Final = 0.05  # the smallest share of a processor that a computing thread gets, even on a busy machine
+MEASURE_S: Final = STOOD_STILL_S * LEAST_USE  # between two readings of the processor time, which ask each thread
 
 
 class StandstillWatch:
@@ -216,20 +218,21 @@ class StandstillWatch:
         self._incidents = incidents
         self._node_id = node_id
         self._loop_thread = loop_thread
-        self._began = (0.0, 0.0)
+        self._began = self._measured_at = self._used_s = 0.0
 
     def begin(self) -> None:
         """Mark the start of one turn of the thread."""
-        self._began = time.monotonic(), _time_of_others()
+        self._began = time.monotonic()
+        if self._began - self._measured_at > MEASURE_S:
+            self._measured_at, self._used_s = self._began, _time_of_others()
 
     def end(self, waited_s: float) -> None:
         """Mark the end of the turn. It should have taken ``waited_s`` seconds, and little more."""
-        began, used_before_s = self._began
-        late_s = time.monotonic() - began - waited_s
+        late_s = time.monotonic() - self._began - waited_s
         if late_s < STOOD_STILL_S:
             return
         others = "other nodes may have considered this one dead"
-        if _time_of_others() - used_before_s < late_s * LEAST_USE:
+        if _time_of_others() - self._used_s < late_s * LEAST_USE:
             reason = f"this process was stopped, or had no processor time, for {late_s:.0f} s: {others}"
             self._incidents.report(IncidentKind.STOOD_STILL, source=self._node_id, reason=reason)
             return
@@ -242,7 +245,7 @@ class StandstillWatch:
         self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason)
 
 
-BLOCKED_S: Final = 3  # whole seconds without a turn of the event loop, after which it is reported
+BLOCKED_PULSES: Final = 3  # without a turn of the event loop, after which it is reported
 FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
 STANDARD_LIBRARY: Final = str(Path(threading.__file__).parent)
 
@@ -251,35 +254,42 @@ class HandlerWatch:
     """Detects a handler or other code that blocks the event loop and so the whole node, and reports its line."""
 
     def __init__(
-        self, incidents: IncidentLog, plane_state: SharedPlaneState, loop_thread: int, least_wait_s: float
+        self,
+        incidents: IncidentLog,
+        plane_state: SharedPlaneState,
+        loop_thread: int,
+        least_wait_s: float,
+        pulse_s: float = PULSE_S,
     ) -> None:
         """``least_wait_s`` is that of ``Timings``: on a machine that stalls, only a handler is sure to be at fault."""
-        self._least_wait_s = least_wait_s
+        self._least_wait_s, self._pulse_s = least_wait_s, pulse_s
         self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
         self._incidents = incidents
         self._plane_state = plane_state
         self._loop_thread = loop_thread
-        self._turns = self._still_s = 0
+        self._turns = self._still_pulses = 0
         self._line = ""  # of the present block, once it is reported
-        self._free_s: dict[str, int] = {}  # by line: the time since it blocked
+        self._free_s: dict[str, float] = {}  # by line: the time since it blocked
 
     def review(self) -> None:
-        """Compare the loop's turns with those at the last call. Call this once a second."""
+        """Compare the loop's turns with those at the last call. Call this at each pulse."""
         turns = self._plane_state.loop_turns
-        self._still_s = self._still_s + 1 if turns == self._turns else 0
+        self._still_pulses = self._still_pulses + 1 if turns == self._turns else 0
         self._turns = turns
-        if self._still_s < BLOCKED_S:
+        if self._still_pulses < BLOCKED_PULSES:
             self._line = ""
         elif not self._line:
             self._report()
-        self._free_s = {line: 0 if line == self._line else free_s + 1 for line, free_s in self._free_s.items()}
+        self._free_s = {
+            line: 0 if line == self._line else free_s + self._pulse_s for line, free_s in self._free_s.items()
+        }
         for line in [line for line, free_s in self._free_s.items() if free_s >= FREE_S]:
             del self._free_s[line]
             self._incidents.end(IncidentKind.BLOCKED, source=line)
 
     def _report(self) -> None:
         what, line = "handler", _handler_line(self._loop_thread)
-        if not line and self._loop is not None and self._still_s >= self._least_wait_s:
+        if not line and self._loop is not None and self._still_pulses * self._pulse_s >= self._least_wait_s:
             task = asyncio.current_task(self._loop)
             what = "line" if task is None else f"line of the task {task.get_name()!r}"
             line = _calling_line(self._loop_thread)
@@ -330,6 +340,7 @@ def _shown(frame: FrameType) -> str:
 
 GOODBYE_S: Final = 0.5  # how long goodbyes wait for connections that are not established yet
 REVIEW_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections that are not established
+EARLY_SHARE: Final = 0.05  # of a pulse: so much earlier or later it is done with a heartbeat, which saves a wake-up
 
 
 class ControlLoop:
@@ -416,8 +427,12 @@ class ControlLoop:
         ]
         allowed.when_expelled(self._cut)
         self._standstill = StandstillWatch(incidents, identity.node_id, threading.get_ident())
-        self._handler_watch = HandlerWatch(incidents, plane_state, threading.get_ident(), timings.least_wait_s)
-        self._review_at = 0.0
+        self._pulse_s = pulse_s(timings.heartbeat_interval_s)
+        self._handler_watch = HandlerWatch(
+            incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._pulse_s
+        )
+        self._review_at = self._pulse_at = 0.0
+        self._has_news = True  # since the last review: anything but heartbeats that change nothing
         self._tidy_at = time.monotonic() + RETURN_S
         self._ends_at = float("inf")
         self._says_goodbye = False
@@ -431,6 +446,7 @@ class ControlLoop:
                 self._guarded(self._handle_timeouts)
                 patience_s = self._patience_s()
                 for action in self._reactor.wait(patience_s):
+                    self._has_news = self._has_news or action != self.members.handle_frames
                     self._guarded(action)
                 self._standstill.end(patience_s)
         finally:
@@ -495,31 +511,46 @@ class ControlLoop:
             self.members.next_deadline(),
             self.introductions.next_deadline(),
             self.server.next_deadline(),
-            self._review_at,
+            self._review_at if self._has_news or self.members.has_news else None,
+            self._pulse_at + self._pulse_s * EARLY_SHARE,
             self._ends_at,
         )
         return max(0.0, min(at for at in deadlines if at is not None) - time.monotonic())
 
     def _handle_timeouts(self) -> None:
+        now = time.monotonic()
         due = self.members.next_deadline()
-        if due is None or due <= time.monotonic():
+        is_awake = due is None or due <= now
+        if is_awake:
             self.members.handle_timeout()
         due = self.introductions.next_deadline()
-        if due is not None and due <= time.monotonic():
+        if due is not None and due <= now:
+            self._has_news = True
             self.introductions.handle_timeout()
         due = self.server.next_deadline()
-        if due is not None and due <= time.monotonic():
+        if due is not None and due <= now:
             self.server.handle_timeout()
-        if self._review_at <= time.monotonic():
-            self._review_at = time.monotonic() + REVIEW_INTERVAL_S
-            self.zap.review()
-            self.links.review()
-            for listener in self.listeners:
-                listener.review()
-            self._incidents.review()
+        is_pulse = now >= self._pulse_at + self._pulse_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
+        if is_pulse:
+            self._pulse_at = now + self._pulse_s
+        if now >= self._review_at if self._has_news or self.members.has_news else is_pulse:
+            self._review(now)
+        if is_pulse:
             self._handler_watch.review()
-            if self._tidy_at <= time.monotonic():
+            if self._tidy_at <= now:
                 self._tidy()
+
+    def _review(self, now: float) -> None:
+        """Runs once a second while something happens or is open, and else at each pulse."""
+        self._review_at = now + REVIEW_INTERVAL_S
+        if self.members.next_deadline() is not None:
+            self.members.review(now)
+        self.zap.review()
+        are_all_up = self.links.review()
+        for listener in self.listeners:
+            listener.review()
+        self._incidents.review()
+        self._has_news = self.zap.is_waiting or not are_all_up or any(each.unfinished for each in self.listeners)
 
     def _tidy(self) -> None:
         """Statements come from several nodes within seconds. The caches would keep those of all changes ever since."""

@@ -102,8 +102,9 @@ class IncomingConnections:
         self._reviewing: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Start the regular reviews."""
-        self._reviewing = self.loop.call_later(REVIEW_S, self._review)
+        """Review the connections regularly, while there are any."""
+        if self._all and self._reviewing is None:
+            self._reviewing = self.loop.call_later(REVIEW_S, self._review)
 
     def close(self) -> None:
         """Close all connections."""
@@ -126,6 +127,7 @@ class IncomingConnections:
     def opened(self, connection: IncomingConnection) -> None:
         """Register a new connection."""
         self._all[connection] = None
+        self.start()
 
     def admitted(self, connection: IncomingConnection) -> None:
         """Register the connection of a node that was admitted."""
@@ -147,6 +149,7 @@ class IncomingConnections:
 
     def _review(self) -> None:
         """Close the connections of nodes whose certificate has expired or was revoked."""
+        self._reviewing = None
         self.start()
         # Close those of all revoked nodes, even silent ones, because their names may soon belong to other keys.
         for node_id in [each for each in self.by_node if each in self.expelled]:
