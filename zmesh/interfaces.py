@@ -210,6 +210,7 @@ class PeerNotice(Struct, frozen=True):
     curve_public: bytes  # Z85
     fingerprint: str
     is_wide: bool = False  # the mesh has too many members for connections between all of them
+    members: int = 0  # in the view, of which the others may not have been reported yet
 
 
 class RenumberNotice(Struct, frozen=True):

@@ -40,12 +40,13 @@ class MemberNotices:
         fingerprint_of: Callable[[str], str],
         notify: Callable[[PeerNotice], None],
         is_wide: Callable[[], bool],
+        size: Callable[[], int] = lambda: 0,
     ) -> None:
-        """``fingerprint_of`` returns "" for a node that has not proved a key."""
+        """``fingerprint_of`` returns "" for a node that has not proved a key. ``size`` is that of the view."""
         self._route_of = route_of
         self._fingerprint_of = fingerprint_of
         self._notify = notify
-        self._is_wide = is_wide
+        self._is_wide, self._size = is_wide, size
         self._members: dict[str, _KnownMember] = {}
 
     def awaited(self) -> set[str]:
@@ -124,5 +125,6 @@ class MemberNotices:
                 curve_public=route.curve_public if route is not None else b"",
                 fingerprint=self._fingerprint_of(node_id),
                 is_wide=self._is_wide(),
+                members=self._size(),
             )
         )

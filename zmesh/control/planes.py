@@ -23,7 +23,7 @@ from typing import Final
 import zmq
 from msgspec import Struct
 
-from zmesh.config import PORTS_PER_NODE, NetworkConfig, parse_listen
+from zmesh.config import PORTS_PER_NODE, NetworkConfig, parse_listen, slowness_of
 from zmesh.control.introduction import RevokedKeys, enrol, renew
 from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AuthorityPart, NodeRecord, Tenure
@@ -69,7 +69,7 @@ from zmesh.security.rulings import Rulings
 from zmesh.storage.messages import MessageFile, MessageStorage
 from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.tls import tls_socket
-from zmesh.transport.zeromq import BoundSockets, bind_port_block
+from zmesh.transport.zeromq import BoundSockets, bind_port_block, slow_handshakes
 from zmesh.version import __version__
 from zmesh.wire.limits import MAX_PART_BYTES
 
@@ -120,6 +120,8 @@ class OpenZmqPlanes:
         self._credentials = credentials
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, int(self._context.get(zmq.SOCKET_LIMIT))))
+        slowness = slowness_of(config.effective_timings)
+        slow_handshakes(self._context, slowness)
         self._plane_state = SharedPlaneState()
         identity = credentials.identity
         self._rulings = credentials.open_rulings()
@@ -147,6 +149,7 @@ class OpenZmqPlanes:
             uses_tls=config.tls,
             tls_socket=self._tls_socket,
             least_wait_s=config.effective_timings.least_wait_s,
+            slowness=slowness,
         )
 
     def _make_control(self, notify: Callable[[ControlNotice], None]) -> ControlPlane:

@@ -463,7 +463,11 @@ class ControlProcess(MachineProcess):
         self.addresses = StatedAddresses()
         self._probe_wait_s = settings.probe_wait_s
         self._notices = MemberNotices(
-            self.addresses.route_of, self.addresses.fingerprint_of, notify, lambda: not self.machine.view.is_near
+            self.addresses.route_of,
+            self.addresses.fingerprint_of,
+            notify,
+            lambda: not self.machine.view.is_near,
+            lambda: len(self.machine.view),
         )
         self._streams: dict[str, Stream] = {}  # by address
         self._waiting: dict[str, dict[str, ControlFrame]] = {}  # the newest of each kind, until the stream is open

@@ -58,13 +58,14 @@ class PeerTransport:
         opened: dict[str, PeerTransport],
         tasks: Tasks,
         least_wait_s: float = 0.0,
+        slowness: float = 1.0,
     ) -> None:
         """``dealer`` creates the ZeroMQ transport. Its arguments are called when that is connected and disconnected.
 
         While the transport is open, ``opened`` lists it by the fingerprint of the peer's key.
         """
         self._opened, self._tasks = opened, tasks
-        self._least_wait_s = least_wait_s
+        self._least_wait_s, self._slowness = least_wait_s, slowness
         self._may_use_unix, self._may_use_tls = uses_unix, uses_tls
         self._loop = loop
         self._keys = keys
@@ -130,12 +131,19 @@ class PeerTransport:
                 self._direct = UnixConnection(self._loop, self._keys, public_key, *callbacks)
         if self._direct is None and self._may_use_tls and tls is not None:
             with suppress(OSError):  # there are no free file descriptors; ZeroMQ will report it
-                self._direct = TlsConnection(self._loop, self._tasks, self._keys, public_key, tls, *callbacks)
+                self._direct = TlsConnection(
+                    self._loop, self._tasks, self._keys, public_key, tls, *callbacks, self._slowness
+                )
                 patience_s = TLS_PATIENCE_S
         if self._direct is None:
             return False
-        self._timer = self._loop.call_later(patience_s, self._open_dealer)  # a late answer still switches to it
+        self._timer = self._loop.call_later(patience_s, self._lose_patience)
         return True
+
+    def _lose_patience(self) -> None:
+        """Use ZeroMQ until a late answer comes. A peer that is known to be slow is not helped by a second handshake."""
+        if not (self._slowness > 1 and isinstance(self._direct, TlsConnection) and self._direct.is_accepted):
+            self._open_dealer()
 
     def _try_again(self) -> None:
         if not self.is_connected:
@@ -257,6 +265,7 @@ class NodeCarrier:
         uses_tls: bool,
         tls_socket: socket.socket | None = None,
         least_wait_s: float = 0.0,
+        slowness: float = 1.0,
     ) -> None:
         """``plane_state`` records every node from which anything is received.
 
@@ -278,7 +287,7 @@ class NodeCarrier:
         self._opened: dict[str, PeerTransport] = {}  # by fingerprint
         self._tasks = Tasks(incidents)  # each transport ends its own
         self._subscribers = UnixSubscribers()
-        self._least_wait_s = least_wait_s
+        self._least_wait_s, self._slowness = least_wait_s, slowness
 
     def connection_to(self, fingerprint: str) -> str:
         """The ``NodeInfo.connection`` of the node whose key has this fingerprint."""
@@ -298,6 +307,7 @@ class NodeCarrier:
             opened=self._opened,
             tasks=self._tasks,
             least_wait_s=self._least_wait_s,
+            slowness=self._slowness,
         )
 
     def new_inbound(self, receiver: FrameReceiver) -> NodeInbound:
@@ -310,7 +320,7 @@ class NodeCarrier:
         if self._uses_unix:
             listeners.append(UnixListener(connections, self._subscribers, self._keys))
         if self._tls_socket is not None:
-            listeners.append(TlsListener(connections, self._keys, self._tls_socket))
+            listeners.append(TlsListener(connections, self._keys, self._tls_socket, self._slowness))
         return NodeInbound(router, *listeners, connections)
 
     def new_outlet(self, receiver: SubscriberReceiver) -> NodeOutlet:

@@ -458,8 +458,11 @@ def machine_at(address: str) -> str:
 class TlsListener:
     """Accepts connections from other machines, does the handshake, and passes on those of admitted nodes."""
 
-    def __init__(self, connections: IncomingConnections, keys: CurveKeys, listener: socket.socket) -> None:
-        """``listener`` is a listening socket, which is closed with this object."""
+    def __init__(
+        self, connections: IncomingConnections, keys: CurveKeys, listener: socket.socket, slowness: float = 1.0
+    ) -> None:
+        """``listener`` is a listening socket, which is closed with this object. ``slowness``: see ``slowness_of``."""
+        self._slowness = slowness
         self._connections = connections
         self._loop = connections.loop
         self._keys = keys
@@ -553,7 +556,7 @@ class TlsListener:
         stream = TlsStream(self._loop, connection, context.tls, self._buffer)
         is_admitted = False
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with asyncio.timeout(HANDSHAKE_S * self._slowness):
                 await stream.shake_hands()
                 hello = await stream.hear(hello_bytes(PROTOCOL))
                 proof = ListenerProof(PROTOCOL, self._keys, hello, context.fingerprint)
@@ -593,6 +596,7 @@ class TlsConnection:
         welcomed: Callable[[], None],
         caught_up: Callable[[], None],
         ended: Callable[[], None],
+        slowness: float = 1.0,
     ) -> None:
         """Connect to the node with that key at this host and port.
 
@@ -603,6 +607,7 @@ class TlsConnection:
         """
         self._loop = loop
         self._welcomed, self._caught_up, self._ended = welcomed, caught_up, ended
+        self._slowness = slowness
         self._stream: TlsStream | None = None
         self._is_broken = self._is_closed = False
         is_ipv6 = ":" in address[0]
@@ -612,13 +617,18 @@ class TlsConnection:
             self._connect(DiallerProof(PROTOCOL, keys, listener_key), address), "tls connection"
         )
 
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the peer's machine has accepted the connection, so that no firewall is in the way."""
+        return self._stream is not None
+
     async def _connect(self, proof: DiallerProof, address: tuple[str, int]) -> None:
         """Connect, and do the handshake.
 
         No frame is sent before the listener has proved its identity and admitted this node.
         """
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with asyncio.timeout(HANDSHAKE_S * self._slowness):
                 await self._loop.sock_connect(self._socket, await _place_of(self._socket.family, *address))
                 self._stream = stream = TlsStream(
                     self._loop, self._socket, dialler_context(), memoryview(bytearray(LISTENED_BYTES))

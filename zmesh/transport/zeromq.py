@@ -53,7 +53,6 @@ CLIENT_OPTIONS: Final = KEEPALIVE | {
     zmq.RECONNECT_IVL: 100,
     zmq.RECONNECT_IVL_MAX: 3000,  # ms; by default, ZeroMQ retries at the first interval for ever
     zmq.CONNECT_TIMEOUT: 3000,
-    zmq.HANDSHAKE_IVL: 3000,
 }
 
 
@@ -79,6 +78,17 @@ def needs_files() -> Iterator[None]:
         raise
 
 
+def slow_handshakes(context: zmq.Context[zmq.Socket[bytes]], slowness: float) -> None:
+    """Give the handshakes of this context's sockets so many times as long. One that is cut off only starts again."""
+    context.setsockopt(zmq.HANDSHAKE_IVL, round(HANDSHAKE_MS * min(slowness, MAX_SLOWNESS)))
+
+
+def limit_handshake(socket: zmq.Socket[bytes]) -> None:
+    """Limit the time of the socket's handshakes, unless it has its limit from ``slow_handshakes``."""
+    if zmq.HANDSHAKE_IVL not in socket.context.sockopts:
+        socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+
+
 def client_socket(
     context: zmq.Context[zmq.Socket[bytes]], kind: int, keys: CurveKeys, server_key: bytes, max_part_bytes: int
 ) -> zmq.Socket[bytes]:
@@ -86,6 +96,7 @@ def client_socket(
     socket = context.socket(kind)
     for option, value in CLIENT_OPTIONS.items():
         socket.setsockopt(option, value)
+    limit_handshake(socket)
     socket.setsockopt(zmq.MAXMSGSIZE, max_part_bytes)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, keys[0])
     socket.setsockopt(zmq.CURVE_SECRETKEY, keys[1])
@@ -669,6 +680,7 @@ BLOCK_STEP = 10
 FREE_PORTS = range(10_000, 32_000, BLOCK_STEP)
 CURVE_BYTES = 64  # CURVE's overhead for each frame counts towards MAXMSGSIZE
 HANDSHAKE_MS = 3000
+MAX_SLOWNESS = 1000  # libzmq takes the milliseconds as 32 bits
 BACKLOG = 1024
 
 _Options = Mapping[zmq.SocketOption, int]
@@ -783,7 +795,7 @@ def _server_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, secret: b
     bound.setsockopt(zmq.RCVHWM, 0)
     bound.setsockopt(zmq.LINGER, 0)
     bound.setsockopt(zmq.BACKLOG, BACKLOG)
-    bound.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+    limit_handshake(bound)
     if kind == zmq.ROUTER:
         bound.setsockopt(zmq.ROUTER_MANDATORY, 1)
     for option, value in KEEPALIVE.items():

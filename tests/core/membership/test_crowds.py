@@ -259,7 +259,7 @@ class LetIn:
 
 def test_the_member_that_proposed_a_newcomer_brings_it_into_the_view() -> None:
     let_in = LetIn()
-    assert set(targets(let_in.asked, Proposal)) == set(late_machine().view.stewards()) - {"n0"}
+    assert set(targets(let_in.asked, Proposal)) == set(late_machine().view.registrars()) - {"n0"}
     (hello,) = [e.message for e in let_in.told if isinstance(e, SendToNode) and e.to.node_id == "joiner"]
     for pull in sent(let_in.newcomer.receive(0.2, "n0", hello)):
         for body in sent(let_in.member.receive(0.2, "joiner", pull)):
@@ -346,7 +346,7 @@ def test_who_is_in_no_view_and_pulls_is_let_in_by_the_stewards() -> None:
     (pull,) = sent(newcomer.receive(0.1, "n0", Hello(member.own, member.view.digest, len(member.view))))
     answer = member.receive(0.1, "joiner", pull)
     assert targets(answer, ViewUpdate) == []
-    assert set(targets(answer, Proposal)) == set(member.view.stewards()) - {"n0"}
+    assert set(targets(answer, Proposal)) == set(member.view.registrars()) - {"n0"}
 
 
 def test_who_is_in_no_view_and_is_given_one_makes_another(monkeypatch: pytest.MonkeyPatch) -> None:

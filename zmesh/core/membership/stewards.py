@@ -141,7 +141,9 @@ class ViewSteward:
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
         is_steward = state.view.is_near or state.own.node_id in state.view.stewards()
         self.suspects = {node_id: t for node_id, t in self.suspects.items() if is_steward and self._is_open(t)}
-        self._turn = self._asked_turn if is_steward else LAST_TURN
+        is_registrar = bool(self.alive) and state.own.node_id in state.view.registrars()
+        has_work = bool(self.suspects or self.left) or state.view.is_near
+        self._turn = self._asked_turn if is_registrar or (is_steward and has_work) else LAST_TURN
         self._first_at = state.now if self.alive or self.left else FOREVER
         self._plan()
 
@@ -256,9 +258,10 @@ class ViewSteward:
         if not self.alive and not self.left:
             return FOREVER
         settings, view = self.state.settings, self.state.view
+        are_many = len(self.alive) > CROWD
         is_urgent = view.is_near and (self.left or not self.alive.keys() <= view.members.keys())
-        due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s())
-        if len(self.alive) > CROWD:
+        due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
+        if are_many:
             due = max(due, self._last_join_at + settings.crowd_quiet_s)
         due = min(due, self._first_at + settings.batch_max_s)
         if len(self.alive) == len(self.conflicts) and self.conflicts and not self.left:
@@ -369,6 +372,7 @@ class _OpenProposal(Struct):
     statement: Statement
     attempt: int
     retry_at: float
+    asked: tuple[str, ...] = ()  # the stewards that got it last
 
 
 class Proposals:
@@ -425,7 +429,13 @@ class Proposals:
                     self.welcome(entry.statement.node_id)
             else:
                 entry.attempt = 0
-                self._send(entry)
+                if not self._is_registered(entry):
+                    self._send(entry)
+
+    def _is_registered(self, entry: _OpenProposal) -> bool:
+        """Whether the registrars of the present view have the statement already."""
+        view = self.state.view
+        return isinstance(entry.statement, Alive) and not view.is_near and entry.asked == view.registrars()
 
     def welcome(self, node_id: str) -> None:
         """Tell a new member that it is one. Before that, it accepts no connections from the other members."""
@@ -461,7 +471,8 @@ class Proposals:
             self._send(entry)
 
     def _send(self, entry: _OpenProposal) -> None:
-        for turn, steward in enumerate(self._stewards(entry)):
+        entry.asked = tuple(self._stewards(entry))
+        for turn, steward in enumerate(entry.asked):
             judges_itself = self.state.view.is_near and isinstance(entry.statement, Accusation)
             self._outgoing.setdefault((steward, 0 if judges_itself else turn), []).append(entry.statement)
         entry.retry_at = self.state.now + self._patience_s(entry.statement)
@@ -471,7 +482,11 @@ class Proposals:
         view, statement = self.state.view, entry.statement
         if view.is_near and isinstance(statement, Accusation):
             return [name for name in view.members if name != statement.node_id]
-        return [name for name in view.stewards(entry.attempt) if ("accusation", name) not in self._open]
+        if isinstance(statement, Alive) and not view.is_near:
+            stewards = view.stewards(entry.attempt - 1) if entry.attempt else view.registrars()
+        else:
+            stewards = view.stewards(entry.attempt)
+        return [name for name in stewards if ("accusation", name) not in self._open]
 
     def _patience_s(self, statement: Statement) -> float:
         settings = self.state.settings

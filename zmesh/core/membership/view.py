@@ -69,7 +69,7 @@ def places(node_id: str) -> tuple[int, ...]:
 class View:
     """The members at one moment, by name. Immutable: ``ViewStore.changed`` creates the next one."""
 
-    __slots__ = ("_neighbours", "_relays", "_rings", "digest", "members", "near_size")
+    __slots__ = ("_neighbours", "_registrars", "_relays", "_rings", "digest", "members", "near_size")
 
     def __init__(self, members: Mapping[str, Alive], rings: tuple[_Ring, ...], digest: int, near_size: int) -> None:
         self.members = members
@@ -78,6 +78,7 @@ class View:
         self._rings = rings
         self._neighbours: dict[str, tuple[str, ...]] = {}
         self._relays: dict[str, tuple[str, ...]] = {}
+        self._registrars: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return len(self.members)
@@ -103,8 +104,22 @@ class View:
 
     def stewards(self, attempt: int = 0) -> tuple[str, ...]:
         """The nodes that create the next view. Each attempt has others, and so has each view."""
+        return self._drawn(self.digest, attempt)
+
+    def registrars(self) -> tuple[str, ...]:
+        """The stewards that are asked first about statements of life. In a wide view they depend only on the names.
+
+        When many members change their records, each view would otherwise have other stewards, and all who have missed
+        it would connect to these.
+        """
+        if not self._registrars:
+            lot = self.digest if self.is_near else sum(place for place, _ in self._rings[0])
+            self._registrars = self._drawn(lot, 0)
+        return self._registrars
+
+    def _drawn(self, lot: int, attempt: int) -> tuple[str, ...]:
         ring = self._rings[0]
-        start = bisect_left(ring, ((self.digest * 0x9E3779B97F4A7C15) & DIGEST_MASK, "")) + STEWARDS * attempt
+        start = bisect_left(ring, ((lot * 0x9E3779B97F4A7C15) & DIGEST_MASK, "")) + STEWARDS * attempt
         count = min(STEWARDS, len(ring))
         return tuple(ring[(start + i) % len(ring)][1] for i in range(count))
 
@@ -180,6 +195,7 @@ MAX_STRANGERS = 256
 HISTORY = 8  # views; a node that missed more of them gets all members
 BATCH_MEMBERS: Final = 1000  # from this view size on, changes wait for up to ``batch_max_s``
 BATCH_LEAST: Final = 0.1  # smaller views wait for a proportional share of that, but at least this one
+BATCH_LEAST_OF_MANY: Final = 1 / 3  # the same while many changes wait in a wide view
 RECENT_S: Final = 10.0  # each view within this time makes changes wait longer
 
 
@@ -286,11 +302,12 @@ class MembershipState:
         accusers = {a.accuser for a in gone.accusations if self._counts(a, gone)}
         return len(accusers) >= self.quorum(gone.node_id)
 
-    def batch_wait_s(self) -> float:
-        """How long to collect changes for one view: longer with each recent view."""
+    def batch_wait_s(self, *, are_many: bool = False) -> float:
+        """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
         recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.slowness)
         wait: float = self.settings.batch_s * (2.0 if self.view.is_near else 4.0) ** recent
-        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / BATCH_MEMBERS, BATCH_LEAST), 1.0))
+        least = BATCH_LEAST_OF_MANY if are_many and not self.view.is_near else BATCH_LEAST
+        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / BATCH_MEMBERS, least), 1.0))
 
     def _counts(self, accusation: Accusation, gone: Removal) -> bool:
         is_about = (accusation.node_id, accusation.incarnation, accusation.life) == (
