@@ -687,7 +687,8 @@ class StoreSnapshot(Struct, frozen=True):
         """The whole state in order: leases, answers, keys. There is at least one piece."""
         parts: tuple[list[Any], ...] = ([], [], [])
         size = count = number = 0
-        for part, entries in zip(parts, (self.leases, self.answers, self.items), strict=True):
+        whole: tuple[Iterable[LeaseState | SessionAnswer | KeyValue], ...] = self.leases, self.answers, self.items
+        for part, entries in zip(parts, whole, strict=True):
             for entry in entries:
                 if size >= PIECE_BYTES or count >= PIECE_ENTRIES:
                     yield self._piece(number, False, parts)
