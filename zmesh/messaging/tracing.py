@@ -295,6 +295,23 @@ class Tracing:
         with Scope(_context_of(headers)):
             yield
 
+    @contextmanager
+    def work(self, name: str, headers: Mapping[str, str] | None = None, **attributes: str) -> Iterator[None]:
+        """Put work that is no message in a span, or at least in its trace. May be called while tracing is off.
+
+        The span continues the trace of ``headers``: a new one if they are empty, the current one if they are None.
+        """
+        if headers:
+            self.follow()
+        if not self.is_on:
+            yield
+            return
+        where, span = _current_context() if headers is None else _context_of(headers), None
+        if self._tracer is not None:
+            span = self._tracer.start_span(name, where, attributes={f"zmesh.{k}": v for k, v in attributes.items()})
+        with Scope(where if span is None else _with_span(span, where), span):
+            yield
+
     # -- which trace a message belongs to ------------------------------------------------------------------------------
 
     def trace_of(self, message_id: str) -> str:
