@@ -188,7 +188,7 @@ class Members:
         self._routes = PeerRoutes(links, allowed, clock, timings.redial_interval_s, introduce, self._incarnation_of)
         self._outgoing = Outgoing(record.node_id, self._routes, incidents, clock)
         self._notices = MemberNotices(
-            links.route_of, allowed.fingerprint_of, notify, lambda: not self.machine.view.is_near
+            links.route_of, allowed.fingerprint_of, notify, lambda: not self.view.is_near, lambda: len(self.view)
         )
         self._probes = PortProbes(reactor, clock, settings.probe_wait_s, self._port_probed)
         self._senders: dict[int, str] = {}  # the senders' names, by the file descriptors of their connections
