@@ -6,11 +6,11 @@ import pytest
 
 from tests.messaging.test_link import Bench, run
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.link import BURST_AFTER, KEPT_BUNDLES
+from zmesh.messaging.link import BURST_AFTER, BURST_FRAME_BYTES, KEPT_BUNDLES
 from zmesh.messaging.outbox import Route
 from zmesh.model import Overflow
 from zmesh.wire.data import Frame, Kind, Run, decode_frame, encode, with_bundle
-from zmesh.wire.limits import WIRE_VERSION
+from zmesh.wire.limits import FRAME_BYTES, WIRE_VERSION
 
 SIZE = 20_000
 
@@ -152,5 +152,30 @@ def test_a_bundle_of_wrong_sizes_is_refused(sizes: list[int], attached: int, rea
             bench.plane.links.receive_frame("b", encode(with_bundle(frame, sizes)), bytes(attached) or None)
         assert refused.value.reason == reason
         assert bench.plane.links.link_to_node("b").received_below == 1
+
+    run(steps)
+
+
+def test_a_bundle_ends_where_the_credit_does() -> None:
+    async def steps(bench: Bench) -> None:
+        pair = Pair(bench)
+        await pair.send(BURST_AFTER + 1)
+        route = Route(pair.link, Kind.MESSAGE, 8, 7, 1, 1, 0)
+        while pair.link.add_to_bundle(route, bytes(SIZE)):
+            assert pair.link.sending.room_bytes > -2 * SIZE
+        assert pair.link.sending.room_bytes <= 0
+
+    run(steps)
+
+
+@pytest.mark.parametrize(("size", "frame_bytes"), [(64, FRAME_BYTES), (1024, BURST_FRAME_BYTES)])
+def test_frames_grow_in_a_burst_unless_their_records_are_small(size: int, frame_bytes: int) -> None:
+    async def steps(bench: Bench) -> None:
+        pair = Pair(bench)
+        route, frames = Route(pair.link, Kind.MESSAGE, 8, 7, 1, 1, 0), bench.cables[0].parts
+        while len(frames) < 2:
+            pair.link.append(route, bytes(size))
+        assert len(frames[0][0]) < FRAME_BYTES + 2 * size
+        assert 0.8 * frame_bytes < len(frames[1][0]) < frame_bytes + 2 * size
 
     run(steps)

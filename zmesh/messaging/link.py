@@ -65,7 +65,7 @@ from zmesh.wire.data import (
     traced,
     with_bundle,
 )
-from zmesh.wire.limits import ATTACHMENT_BYTES, INITIAL_CREDIT_BYTES, LAST_CHUNK_BYTES, WIRE_VERSION
+from zmesh.wire.limits import ATTACHMENT_BYTES, FRAME_BYTES, INITIAL_CREDIT_BYTES, LAST_CHUNK_BYTES, WIRE_VERSION
 
 logger = logging.getLogger("zmesh.data")
 
@@ -74,11 +74,13 @@ ACK_TICK_S: Final = 0.001
 OVERSIZE: Final = "oversize_message"
 CLOCKS_APART_MS: Final = 300_000  # longer than a busy machine leaves a frame unread
 HIGH: Final = int(MessagePriority.HIGH)
-# A large payload leaves at once, in a frame of its own. In a burst, that frame costs more than copying the payload, so
-# payloads up to ``BUNDLED_BYTES`` share frames, as small ones do. A burst begins after ``BURST_AFTER`` of them, each
-# within ``BURST_GAP_S`` of the one before.
+# In a burst, each frame costs more than copying 64 KiB, so frames grow to this size. The default window then still fits
+# into the large slots of the shared memory.
+BURST_FRAME_BYTES: Final = 640 * 1024
+BURST_RECORD_BYTES: Final = 512  # frames of smaller records do not grow: they would hold up the receiver's loop
+# A large payload leaves at once, in a frame of its own. But after ``BURST_AFTER`` of them, each within ``BURST_GAP_S``
+# of the one before, those up to ``BUNDLED_BYTES`` wait for the flush as small ones do, and share its frame.
 BUNDLED_BYTES: Final = 512 * 1024
-BUNDLE_BYTES: Final = 640 * 1024  # a bundle leaves at this size: the default window then fits into the shared memory
 BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
@@ -97,6 +99,7 @@ class Link(Outbox):
         "_alarms",
         "_bundle",
         "_bundle_end",
+        "_bundle_room",
         "_burst",
         "_burst_until",
         "_chunk_lock",
@@ -153,10 +156,11 @@ class Link(Outbox):
         self._leaving = AckWaiters(runtime.loop)  # for records that have not left
         self._chunk_lock = PriorityLock()  # the receiver joins the chunks of one message at a time
         self._bundle: list[bytes] = []  # the payloads of the first records that wait for the flush
-        self._bundle_end = 0  # the number after the last of these records
+        self._bundle_end = 0  # the number that a record must have to join them
+        self._bundle_room = 0  # bytes that may join them
         self._peer_takes_bundles = False
         self._burst = 0  # large payloads that have followed each other closely
-        self._burst_until = 0.0
+        self._burst_until = -inf
         self._ack_wanted = False
         self._has_been_connected = False
         self._last_used = self._clock()
@@ -173,14 +177,18 @@ class Link(Outbox):
             self._flush_bare()
         if self.runs:
             runs, first = self.take_runs(), self.sending.next_record
+            count, self.frame_bytes = self.next_record - first, FRAME_BYTES
             if self._bundle:
                 bundle, self._bundle = self._bundle, []
                 sizes = list(map(len, bundle))
                 data = self._encode(first, runs, bundle=sizes)
-                self._commit(self.next_record - first, len(data) + sum(sizes), (data, *bundle))
-            else:
-                data = self._encode(first, runs)
-                self._commit(self.next_record - first, len(data), (data,))
+                self._commit(count, len(data) + sum(sizes), (data, *bundle))
+                return
+            data = self._encode(first, runs)
+            # Requests and answers stay in small frames, so that both sides work at the same time.
+            if self.budget <= 0 and len(data) > count * BURST_RECORD_BYTES and not REQUEST <= runs[0].kind <= FAILURE:
+                self.frame_bytes = BURST_FRAME_BYTES
+            self._commit(count, len(data), (data,))
 
     def _flush_bare(self) -> None:
         if self.repairs:
@@ -270,46 +278,62 @@ class Link(Outbox):
         """Send a payload, each chunk when there is credit for it. Returns the number of its last record."""
         if len(payload) > LAST_CHUNK_BYTES:
             return await self._send_chunks(route, payload, correlation, label)
-        is_bundled = label is None and self._is_in_burst(len(payload))
-        if self.budget <= 0 and not (is_bundled and self._bundle and self.sending.room_bytes > self.pending_bytes):
+        if label is None and (number := self.add_to_bundle(route, payload, correlation)):
+            return number
+        self._count_burst()
+        if self.budget <= 0:
             expires_at = self._expiry_of(route)
             await self.wait_for_room(len(payload), route.priority, route.mailbox)
             self._spend_ttl(route, expires_at)
-        return self._send_whole(route, payload, correlation, label, is_bundled=is_bundled)
+        return self._send_whole(route, payload, correlation, label)
 
-    def _is_in_burst(self, size: int) -> bool:
-        self._burst = self._burst + 1 if self._clock() < self._burst_until else 0
-        return self._burst >= BURST_AFTER and size <= BUNDLED_BYTES and self._peer_takes_bundles
+    def _count_burst(self) -> None:
+        self._burst = self._burst + 1 if self._clock() <= self._burst_until else 0
 
-    def _send_whole(
-        self, route: Route, payload: bytes, correlation: int | None, label: Label | None, *, is_bundled: bool
-    ) -> int:
-        """Send a payload that needs no chunks, at once or with the next flush. Returns the number of its record."""
-        if is_bundled and self.closed is None:
-            if self.runs and (self._bundle_end != self.next_record or not self._bundle):
-                self.flush()  # the records of a frame share its credit equally, so they must be of similar size
-            (self.open_run(route) if route.payloads is None else route.payloads).append(b"")
-            if correlation is not None:
-                self.correlations.append(correlation)
-            self._bundle.append(payload)
-            number = self.next_record
-            self._bundle_end = self.next_record = number + 1
-            self.budget -= len(payload)
-            if self._base - self.budget >= BUNDLE_BYTES:
-                self.flush()
-        else:
-            number = self._send_chunk(route, memoryview(payload), 0, correlation, label)
+    def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
+        """Send a payload that needs no chunks, or begin a bundle with it. Returns the number of its record."""
+        if self._burst >= BURST_AFTER and self._peer_takes_bundles and label is None and self.closed is None:
+            self._begin_bundle()
+            if number := self.add_to_bundle(route, payload, correlation):
+                return number
+        number = self._send_chunk(route, memoryview(payload), 0, correlation, label)
         self._burst_until = self._clock() + BURST_GAP_S
+        return number
+
+    def _begin_bundle(self) -> None:
+        """The records of a frame share its credit equally. So few small ones may follow a bundle, and none lead it."""
+        if self.runs:
+            self.flush()
+        room, self.frame_bytes = self.sending.room_bytes, FRAME_BYTES
+        self.refill(room)
+        self._bundle_end, self._bundle_room = self.next_record, min(room, BURST_FRAME_BYTES)
+        self._burst_until = self._clock() + BURST_GAP_S
+
+    def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
+        number, size, now = self.next_record, len(payload), self._clock()
+        if number != self._bundle_end or self._bundle_room <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
+            return 0
+        (route.payloads or self.open_run(route)).append(b"")
+        if correlation is not None:
+            self.correlations.append(correlation)
+        self._bundle.append(payload)
+        self._bundle_end = self.next_record = number + 1
+        self._burst_until = now + BURST_GAP_S
+        self.budget -= size
+        self._bundle_room -= size
+        if self._bundle_room <= 0:
+            self._begin_bundle()
         return number
 
     def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
         """Send an answer now, overdrawing credit. An answer in several chunks waits for credit and for its turn."""
         if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
             return
-        if len(payload) <= LAST_CHUNK_BYTES:
-            self._send_whole(route, payload, correlation, None, is_bundled=self._is_in_burst(len(payload)))
-        else:
+        if len(payload) > LAST_CHUNK_BYTES:
             self._runtime.tasks.spawn(self._answer_in_chunks(route, payload, correlation))
+        elif not self.add_to_bundle(route, payload, correlation):
+            self._count_burst()
+            self._send_whole(route, payload, correlation, None)
 
     async def _answer_in_chunks(self, route: Route, payload: bytes, correlation: int) -> None:
         try:
@@ -461,6 +485,8 @@ class Link(Outbox):
         flags = frame.flags
         if not frame.runs and frame.receiver_session == self.session:  # no other process will accept this session
             self._peer_takes_bundles = frame.bundle is not None
+            if frame.bundle is None:
+                self._bundle_room = 0
         if flags & FLAG_PROBE:
             self.inbound.state.probed(now, frame.first)
         elif frame.runs:
@@ -681,7 +707,7 @@ class Link(Outbox):
                 to_agent=to_agent,
             )
         super().close(error)
-        self._bundle = []
+        self._bundle, self._bundle_room = [], 0
         self._receipts.fail(error)
         self._leaving.fail(error)
         self._dispatcher.end_session(self, error)

@@ -62,10 +62,11 @@ class SendQueue(ABC):
     ``RESERVE_BYTES``, so that urgent messages pass a window that others have filled.
     """
 
-    __slots__ = ("_base", "_ticket", "_waiters", "budget", "closed")
+    __slots__ = ("_base", "_ticket", "_waiters", "budget", "closed", "frame_bytes")
     __dataclass_fields__: ClassVar[dict[str, Any]] = {}  # see ``Origin``
 
     def __init__(self, room: int) -> None:
+        self.frame_bytes = FRAME_BYTES  # a link makes it larger in a burst
         self._base = self.budget = min(room, FRAME_BYTES)
         self.closed: NetworkError | None = None
         self._waiters: TicketQueue[WaitingSender] = TicketQueue()
@@ -84,13 +85,13 @@ class SendQueue(ABC):
     def refill(self, room: int) -> None:
         """Set the budget after a flush: ``room`` bytes of credit are left, and nothing is pending."""
         if self.closed is None:
-            self._base = self.budget = min(room, FRAME_BYTES)
+            self._base = self.budget = room if room < self.frame_bytes else self.frame_bytes
 
     def update_credit(self, room: int) -> None:
         """Set the credit to ``room`` bytes, pending bytes not subtracted, and wake senders that now have room."""
         if self.closed is None:
             pending = self._base - self.budget
-            self._base = min(room, FRAME_BYTES)
+            self._base = room if room < self.frame_bytes else self.frame_bytes
             self.budget = self._base - pending
             if self._waiters:
                 self.wake_waiters(room - pending)
@@ -339,7 +340,7 @@ class Outbox(SendQueue):
         number = self.next_record
         self.next_record = number + 1
         self.budget = budget = self.budget - len(payload) - RECORD_OVERHEAD_BYTES
-        is_full = self._base - budget > FRAME_BYTES
+        is_full = self._base - budget > self.frame_bytes
         if correlation is not None:
             self.correlations.append(correlation)
             is_full = is_full or len(payloads) >= ANSWERS_IN_FRAME
@@ -419,7 +420,7 @@ class Outbox(SendQueue):
             self.correlations.append(correlation)
             self.next_record += 1
             self.budget = budget = self.budget - size - RECORD_OVERHEAD_BYTES
-            if self._base - budget > FRAME_BYTES or len(payloads) >= ANSWERS_IN_FRAME:
+            if self._base - budget > self.frame_bytes or len(payloads) >= ANSWERS_IN_FRAME:
                 self.flush()
 
     async def send_item(self, route: Route, payload: bytes, correlation: int) -> None:
@@ -524,6 +525,10 @@ class Outbox(SendQueue):
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._call_soon(self.flush)
+
+    def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
+        """Add a large payload if it continues a burst, and need not wait. Returns the number of its record, else 0."""
+        return 0
 
     def flush_soonest(self) -> None:
         """Send what was appended, without waiting for more."""

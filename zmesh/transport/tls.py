@@ -690,10 +690,12 @@ class TlsConnection:
             return False
         data = parts[0]
         try:
-            if len(parts) == 1:
+            if len(data) > RECORD_BYTES:  # a TLS record for the lengths alone costs less than a copy
+                self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))), parts)
+            elif len(parts) == 1:
                 self._stream.write(_lengths(len(data), 0) + data)
             else:
-                self._stream.write(_lengths(len(data), sum(map(len, parts)) - len(data)) + data, parts[1:])
+                self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))) + data, parts[1:])
         except OSError:
             self._break()
             return False
