@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 import zmq
 
 from zmesh.core.broadcast import Deliver as DeliverInOrder
-from zmesh.core.broadcast import Lost, SubscriberEffect, TopicSubscriber
+from zmesh.core.broadcast import Lost, SubscriberEffect, TellPublisher, TopicSubscriber
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
@@ -465,7 +465,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 translated.append(DeliverItem(effect.frame))
             elif isinstance(effect, Lost):
                 translated.append(DeliverItem(Missed(topic, effect.count)))
-            elif effect.repair:
+            elif isinstance(effect, TellPublisher) and effect.repair:
                 translated.append(self._query(b"R", effect.position, topic))
         deadline = subscriber.next_deadline()
         self._full.pop(topic, None)

@@ -508,7 +508,7 @@ class Node:
             tenure=_tenure_of(self.config, is_worker=self.record.tenure == Tenure.WORKER),
             voter_count=self.config.voter_count or 0,
         )
-        self.record = replace(self.record, tells_rulings=True)
+        self.record = replace(self.record, tells_rulings=True, parcel_bytes=self.config.max_message_bytes)
         self.registry._add_self(self.record, self.record.hosts[0] if self.record.hosts else "", identity.fingerprint)
         self._planes.start_control(self.record, self.plane.runtime.alarms)
         self.plane.start()

@@ -66,6 +66,8 @@ class Counters(msgspec.Struct):
     dropped_unauthenticated: int = 0  # without an authenticated sender
     connections_cut: int = 0  # because the peer violated the protocol
     lost_refused: int = 0  # messages that the mesh's policy does not allow
+    lost_superseded: int = 0  # replaced by a newer one, for a member of a group that wants only the newest
+    lost_too_large: int = 0  # published, and larger than a subscribed node takes
 
     def frozen(self) -> Statistics:
         """A copy that does not change."""

@@ -88,7 +88,7 @@ async def test_messages_published_after_joining_arrive_complete_and_in_order(hom
 
 @pytest.mark.parametrize("size", [0, 64 * 1024, 64 * 1024 + 1, MIB])
 @in_loop
-async def test_a_published_message_has_up_to_a_mebibyte(home: Path, size: int) -> None:
+async def test_a_broadcast_has_up_to_a_mebibyte(home: Path, size: int) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         publisher, listener = await a.register_agent(1), await b.register_agent(2)
@@ -99,8 +99,8 @@ async def test_a_published_message_has_up_to_a_mebibyte(home: Path, size: int) -
             await (await sent).delivered(PATIENCE_S)
             (message,) = await read(listener, 1)
             assert len(message.payload) == size
-        with pytest.raises(zmesh.MessageTooLarge, match="1048577 bytes: a published message holds at most 1048576"):
-            await publisher.publish("lab", bytes(MIB + 1))
+        with pytest.raises(zmesh.MessageTooLarge, match="1048577 bytes: a broadcast holds at most 1048576"):
+            await publisher.broadcast(bytes(MIB + 1))
 
 
 @in_loop

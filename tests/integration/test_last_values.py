@@ -196,7 +196,7 @@ async def test_a_slow_joiner_is_not_flooded(home: Path) -> None:
 async def test_an_agent_that_leaves_while_others_stay_gets_nothing_more(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PublishedTopic, "retained_page", lambda *_: b"")  # it says nothing of use
+    monkeypatch.setattr(PublishedTopic, "send_retained", lambda *_: None)
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         a.retain("log", zmesh.Retention(last=2))

@@ -17,8 +17,8 @@ from tests.integration.test_subscriptions import groups_at
 from tests.integration.test_wildcards import groups_of, member
 from tests.integration.test_wildcards import publish as publish_names
 from tests.testing.meshes import SimulatedMesh, simulated
-from zmesh.messaging.groups.publishing import MAX_PATTERNS_PER_NODE
 from zmesh.messaging.groups.subscriptions import LocalMembers, topic_of
+from zmesh.messaging.groups.topics import MAX_PATTERNS_PER_NODE
 from zmesh.testing import inspect_node
 
 KIB = 1024

@@ -10,6 +10,7 @@ from zmesh.wire.data import (
     PostedMessage,
     Run,
     TopicFrame,
+    TopicFrameWithTerms,
     TopicRun,
     TracedMessage,
     TracedRun,
@@ -37,8 +38,9 @@ def frame_as_sent(frame: Frame) -> Frame:
 
 
 def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
-    kind = type(frame).__mro__[1]  # what the codec reads is a subclass
-    return kind(*astuple(replace(frame, runs=[_plain(run) for run in frame.runs])))
+    runs = [run if run.priority != 1 else _plain(TracedTopicRun(*astuple(run)[:-2])) for run in frame.runs]
+    *fields, terms = astuple(replace(frame, runs=runs))
+    return TopicFrame(*fields) if terms is None else TopicFrameWithTerms(*fields, terms)
 
 
 def post_as_sent(post: Post) -> Post:

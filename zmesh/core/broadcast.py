@@ -22,7 +22,9 @@ from zmesh.core.backoff import Backoff
 
 __all__ = [
     "Deliver",
+    "LargeFrame",
     "Lost",
+    "Overtaken",
     "PublisherEffect",
     "SendRepair",
     "SubscriberEffect",
@@ -64,11 +66,23 @@ class TellSubscriber(Struct, frozen=True):
     position: int
 
 
+class LargeFrame(Struct, frozen=True):
+    """A frame of one message that is too large for the publish socket. Each subscriber gets it like a repair."""
+
+    first: int
+    priority: int
+    head: bytes  # the frame, with an empty payload
+    body: bytes
+
+    def __len__(self) -> int:
+        return len(self.head) + len(self.body)
+
+
 class SendRepair(Struct, frozen=True):
     """Send these published frames again, to this subscriber alone."""
 
     node_id: str
-    frames: tuple[bytes, ...]
+    frames: tuple[bytes | LargeFrame, ...]
 
 
 class SubscriberLagging(Struct, frozen=True):
@@ -80,10 +94,10 @@ class SubscriberLagging(Struct, frozen=True):
 PublisherEffect = TellSubscriber | SendRepair | SubscriberLagging
 
 
-class _HeldFrame(Struct):
+class _HeldFrame(Struct, gc=False):
     first: int
     count: int
-    data: bytes
+    data: bytes | LargeFrame
 
 
 class _Subscriber(Struct):
@@ -162,14 +176,40 @@ class TopicPublisher:
     @property
     def acked(self) -> int:
         """Every subscriber that publishing waits for has all messages below this number."""
-        away = self._away
-        positions = (s.position for node_id, s in self.subscribers.items() if not s.lagging and node_id not in away)
-        return min(positions, default=self.next_record)
+        acked = self.next_record
+        for node_id, subscriber in self.subscribers.items():
+            if subscriber.position < acked and not subscriber.lagging and node_id not in self._away:
+                acked = subscriber.position
+        return acked
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether some subscriber lacks a message."""
+        for subscriber in self.subscribers.values():  # noqa: SIM110  # a generator would cost four times as much
+            if subscriber.position < self.next_record:
+                return True
+        return False
+
+    def active(self) -> list[str]:
+        """The subscribers that publishing waits for."""
+        return [node_id for node_id, s in self.subscribers.items() if not s.lagging and node_id not in self._away]
+
+    def large_at(self, position: int) -> LargeFrame | None:
+        """The held frame with this number, if it is a large one."""
+        for held in self._held:
+            if held.first >= position:
+                return held.data if held.first == position and isinstance(held.data, LargeFrame) else None
+        return None
+
+    def keep_waiting(self, now: float, node_id: str) -> None:
+        """Count it as progress that a part of a large frame has reached a subscriber."""
+        if (subscriber := self.subscribers.get(node_id)) is not None:
+            subscriber.progress_at = now
 
     def is_subscribed(self, node_id: str) -> bool:
         return node_id in self.subscribers
 
-    def published(self, now: float, count: int, data: bytes) -> tuple[PublisherEffect, ...]:
+    def published(self, now: float, count: int, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
         """Hold a published frame of ``count`` messages. Returns copies for subscribers that do not listen yet."""
         is_waited_for = False
         for subscriber in self.subscribers.values():
@@ -262,7 +302,7 @@ class TopicPublisher:
         lag_ends = (s.progress_at + self._lag_s for s in waiting if not s.lagging)
         return min((*(s.tail_at for s in waiting), *lag_ends), default=None)
 
-    def send_directly(self, data: bytes) -> tuple[PublisherEffect, ...]:
+    def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
         unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
         self._is_listened_to = not unreached
         return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
@@ -278,11 +318,9 @@ class TopicPublisher:
     def release(self) -> None:
         """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
         acked, held = self.acked, self._held
-        kept = (
-            min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
-            if self._away
-            else acked
-        )
+        kept = acked
+        if self._away:
+            kept = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
         while held and (end := held[0].first + held[0].count) <= acked:
             if end > kept and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
                 break
@@ -297,8 +335,9 @@ REPAIR_WAIT: Final = Backoff(0.5, 2.0)
 POSITION_DELAY_S: Final = 0.002
 POSITION_SHARE: Final = 16  # the position is reported at once after this part of the window
 ROOM_WINDOWS: Final = 2  # a publisher that waits for this node never fills more than one and a half
-# received after a gap, and at most a window in all; further ones are dropped and requested again
+# received after a gap, and at most a window and a frame in all; further ones are dropped and requested again
 MAX_PARKED_FRAMES: Final = 128
+URGENT_BYTES: Final = 256 * 1024  # of urgent messages, which agents get beyond their room
 
 T = TypeVar("T")
 
@@ -315,6 +354,12 @@ class Lost(Struct, frozen=True):
     count: int
 
 
+class Overtaken(Struct, frozen=True):
+    """It is the turn of ``count`` urgent messages, which were delivered ahead of it."""
+
+    count: int
+
+
 class TellPublisher(Struct, frozen=True):
     """Report this node's position to the publisher; with ``repair``, also ask for everything from there on."""
 
@@ -322,7 +367,7 @@ class TellPublisher(Struct, frozen=True):
     repair: bool
 
 
-SubscriberEffect = Deliver[T] | Lost | TellPublisher
+SubscriberEffect = Deliver[T] | Lost | Overtaken | TellPublisher
 
 
 class TopicSubscriber(Generic[T]):
@@ -336,6 +381,7 @@ class TopicSubscriber(Generic[T]):
         "_repair_end",
         "_repair_wait_s",
         "_unreported_bytes",
+        "_urgent_bytes",
         "_window",
         "expected",
         "handlers",
@@ -349,7 +395,8 @@ class TopicSubscriber(Generic[T]):
         self.handlers = 1  # the number of agents that get each message
         self.held_bytes = 0  # delivered to handlers that have not finished with them
         self.known_end = 0  # the publisher has published everything below this
-        self._parked: dict[int, tuple[int, int, T]] = {}  # frames after a gap, by first number
+        self._parked: dict[int, tuple[int, int, T | None]] = {}  # after a gap, by number; None for one that overtook
+        self._urgent_bytes = 0  # taken since there was no room
         self._parked_bytes = 0
         self._repair_at: float | None = None
         self._repair_end = 0  # ``known_end`` at the last request
@@ -359,10 +406,13 @@ class TopicSubscriber(Generic[T]):
 
     def receive(self, now: float, first: int, count: int, size: int, frame: T) -> list[SubscriberEffect[T]]:
         """Process a frame of ``count`` messages, from the publish socket or from a repair."""
+        if self.take_next(now, first, count, size):
+            return [Deliver(frame)]
         self.known_end = max(self.known_end, first + count)
         if self._has_no_room:
             self._watch_gap(now)
             return []
+        self._urgent_bytes = 0
         if self.expected is None or first > self.expected:
             self._park(first, count, size, frame)
             self._watch_gap(now)
@@ -371,6 +421,39 @@ class TopicSubscriber(Generic[T]):
             return []  # a repair has delivered it already
         effects: list[SubscriberEffect[T]] = [Deliver(frame)]
         self._advance(now, first + count, size)
+        self._unpark(now, effects)
+        return effects
+
+    def take_next(self, now: float, first: int, count: int, size: int) -> bool:
+        """``receive`` for the usual frame: the next one, with none behind it and handlers that keep up.
+
+        Returns True if it must be delivered. Otherwise nothing has changed.
+        """
+        if first != self.expected or first < self.known_end or self.held_bytes or self._urgent_bytes:
+            return False
+        self.known_end = first + count
+        self._advance(now, first + count, size)
+        return True
+
+    def receive_urgent(
+        self, now: float, first: int, count: int, size: int, frame: T, after: int
+    ) -> list[SubscriberEffect[T]]:
+        """Like ``receive``, for a frame that overtakes all but ``after``, the last one of its priority or above.
+
+        It is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
+        """
+        expected, parked = self.expected, self._parked
+        if expected is None or first < expected or (first in parked and parked[first][2] is None):
+            return self.receive(now, first, count, size, frame)
+        is_next = after < expected or (after in parked and parked[after][2] is None)
+        is_over = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
+        if not is_next or is_over or len(parked) >= MAX_PARKED_FRAMES + MAX_HELD_FRAMES:
+            return self.receive(now, first, count, size, frame)
+        self._urgent_bytes = self._urgent_bytes + size if self._has_no_room else 0
+        self.known_end = max(self.known_end, first + count)
+        self._parked_bytes -= parked[first][1] if first in parked else 0
+        parked[first] = (count, 0, None)
+        effects: list[SubscriberEffect[T]] = [Deliver(frame)]
         self._unpark(now, effects)
         return effects
 
@@ -425,6 +508,19 @@ class TopicSubscriber(Generic[T]):
             return [TellPublisher(self.expected, repair=False)]
         return []
 
+    @property
+    def is_report_due(self) -> bool:
+        """Whether so much has arrived that the position must be reported without ``POSITION_DELAY_S``."""
+        return self._unreported_bytes >= self._window // POSITION_SHARE
+
+    def take_position(self) -> int:
+        """The position to report now, ahead of its time, if nothing else is due or held back. Otherwise 0."""
+        if self._repair_at is not None or self._position_at is None or self.held_bytes or self.expected is None:
+            return 0
+        self._position_at = None
+        self._unreported_bytes = 0
+        return self.expected
+
     def next_deadline(self) -> float | None:
         repair_at = None if self._has_no_room else self._repair_at
         position_at = None if self.is_full else self._position_at
@@ -465,7 +561,7 @@ class TopicSubscriber(Generic[T]):
         return end
 
     def _park(self, first: int, count: int, size: int, frame: T) -> None:
-        has_room = len(self._parked) < MAX_PARKED_FRAMES and self._parked_bytes + size <= self._window
+        has_room = len(self._parked) < MAX_PARKED_FRAMES and self._parked_bytes < self._window
         if has_room and first not in self._parked:
             self._parked[first] = (count, size, frame)
             self._parked_bytes += size
@@ -475,7 +571,7 @@ class TopicSubscriber(Generic[T]):
             count, size, frame = self._parked.pop(first)
             self._parked_bytes -= size
             if first == self.expected:  # otherwise it overlaps another frame, which no correct publisher sends
-                effects.append(Deliver(frame))
+                effects.append(Overtaken(count) if frame is None else Deliver(frame))
                 self._advance(now, first + count, size)
         self._watch_gap(now)
 

@@ -11,9 +11,13 @@ import enum
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
+from heapq import merge
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Final, Generic, Protocol, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zmesh.errors import check
 
@@ -147,6 +151,7 @@ class TicketQueue(PriorityQueue[W]):
 
 MAX_ENTRIES: Final = 10_000  # some 5 MiB
 MAX_SESSIONS: Final = 1_000  # sessions for which the ledger remembers where entries were replaced
+MAX_SUPERSEDED_LISTED: Final = 20  # such entries come all the time, and must not hide the others
 MAX_DETAIL: Final = 500  # characters; a handler's error may be of any length
 
 
@@ -165,6 +170,8 @@ class LossCause(enum.StrEnum):
     TOPIC_GAP = "topic_gap"  # published while this node lagged too far behind
     LAGGING_SUBSCRIBER = "lagging_subscriber"  # the same loss, as recorded by the publisher
     REFUSED = "refused"  # the mesh's policy does not allow it
+    SUPERSEDED = "superseded"  # a member of its group wants only the newest message, and a newer one has replaced it
+    TOO_LARGE = "too_large"  # published, and larger than a node takes: by its settings, or as an earlier version
 
 
 class Loss(Struct, frozen=True):
@@ -192,7 +199,10 @@ class _Entry(Struct):
 
 
 class LossLedger:
-    """The last ``limit`` losses, and the number of all losses by cause."""
+    """The last ``limit`` losses, and the number of all losses by cause.
+
+    Superseded messages have as many entries of their own, so that they replace no others.
+    """
 
     def __init__(self, limit: int = MAX_ENTRIES) -> None:
         self._limit = limit
@@ -200,11 +210,15 @@ class LossLedger:
         self._by_id: dict[str, _Entry] = {}
         self._ranges: dict[str, deque[_Entry]] = {}  # entries of more than one message, by session
         self._missing: dict[str, int] = {}  # by session: the number below which entries may have been replaced
+        self._superseded: deque[_Entry] = deque(maxlen=limit)
         self.counts: dict[LossCause, int] = dict.fromkeys(LossCause, 0)
 
     def add(self, loss: Loss, prefix: str, first: int, ids: Sequence[str] = ()) -> None:
         """Record a loss: the messages from number ``first`` of the session ``prefix``, also found by ``ids``."""
         self.counts[loss.cause] += loss.count
+        if loss.cause is LossCause.SUPERSEDED:
+            self._add_superseded(_Entry(loss, prefix, first, ()))
+            return
         keys = tuple(name for name in ids if name)
         if loss.count == 1:
             keys = (f"{prefix}{first:x}", *keys)
@@ -219,11 +233,23 @@ class LossLedger:
         if len(self._entries) > self._limit:
             self._forget()
 
-    def losses(self) -> list[Loss]:
-        """The recorded losses, oldest first."""
-        return [entry.loss for entry in self._entries]
+    def _add_superseded(self, new: _Entry) -> None:
+        """Extend a recent entry, if these messages follow it."""
+        for entry in islice(reversed(self._superseded), MAX_SUPERSEDED_LISTED):
+            old, loss = entry.loss, new.loss
+            is_alike = (old.to_node, old.to_agent, old.from_agent) == (loss.to_node, loss.to_agent, loss.from_agent)
+            if is_alike and entry.first + old.count == new.first and entry.prefix == new.prefix:
+                entry.loss = replace(old, count=old.count + loss.count, when_ms=loss.when_ms)
+                return
+        self._superseded.append(new)
 
-    def find(self, prefix: str, number: int, given_id: str = "") -> Loss | None:
+    def losses(self) -> list[Loss]:
+        """The recorded losses, oldest first; of superseded messages, only the latest."""
+        superseded = [entry.loss for entry in islice(reversed(self._superseded), MAX_SUPERSEDED_LISTED)]
+        when = attrgetter("when_ms")
+        return list(merge((entry.loss for entry in self._entries), sorted(superseded[::-1], key=when), key=when))
+
+    def find(self, prefix: str, number: int, given_id: str = "", *, is_published: bool = False) -> Loss | None:
         """Find a message's loss by its session and number, or by the id its user gave it. None if none is recorded."""
         entry = self._by_id.get(f"{prefix}{number:x}") if prefix else None
         if entry is None and given_id:
@@ -232,8 +258,8 @@ class LossLedger:
             entry = next(
                 (
                     entry
-                    for entry in self._ranges.get(prefix, ())
-                    if entry.first <= number < entry.first + entry.loss.count
+                    for entry in chain(self._ranges.get(prefix, ()), self._superseded if is_published else ())
+                    if entry.prefix == prefix and entry.first <= number < entry.first + entry.loss.count
                 ),
                 None,
             )

@@ -82,7 +82,7 @@ class MessageReports:
             loss = ledger.find("", 0, message_id)
             return _lost(loss) if loss is not None else report_with(UNKNOWN, UNKNOWN_ID)
         prefix = message_id[: message_id.rindex(":") + 1]
-        loss = ledger.find(prefix, identity.number)
+        loss = ledger.find(prefix, identity.number, is_published=True)
         if loss is not None:
             return _lost(loss)
         here = self._runtime.node_id

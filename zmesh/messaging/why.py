@@ -38,6 +38,8 @@ _ADVICE: Final[dict[str, str]] = {
     LossCause.DAMAGED: "the disk returned other data than was written: check the disk",
     LossCause.TOPIC_GAP: "the subscriber was too slow or away for too long, or a policy forbade it the group",
     LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or away for too long",
+    LossCause.SUPERSEDED: "that is what join_group(newest=True) asks for; the other members were not affected",
+    LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
     LossCause.REFUSED: "'zmesh policy explain' says which line would allow it",
 }
 # If nodes report different states, the first of these counts.

@@ -16,7 +16,8 @@ from msgspec import Struct
 
 from zmesh.incidents import IncidentKind
 from zmesh.messaging.data_plane import DataPlane
-from zmesh.messaging.groups.subscriptions import BROADCAST_TOPIC, Subscriptions, TopicFeed
+from zmesh.messaging.groups.members import BROADCAST_TOPIC
+from zmesh.messaging.groups.subscriptions import Subscriptions, TopicFeed
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.mailbox import Mailbox, Mailboxes
 from zmesh.messaging.runtime import NodeRuntime

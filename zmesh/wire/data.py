@@ -64,6 +64,7 @@ class Kind(enum.IntEnum):
     QUEUED = 13  # like MESSAGE, to one member of a queue: the payload begins with the group's name, NUL, and the key
     TREE = 15  # broadcasts that nodes forward: ``zmesh.wire.control``
     STATE = 16  # shared state: the first byte names the service that the rest is for (``zmesh/state/channel.py``)
+    PARCEL = 17  # published messages (``zmesh.wire.parcels``); only for nodes whose record has ``parcel_bytes``
 
 
 class TopicNoteKind(enum.IntEnum):
@@ -180,6 +181,13 @@ class TracedTopicRun(TopicRun):
     trace: TraceHeaders | None = None
 
 
+class RankedTopicRun(TracedTopicRun):
+    """A run whose priority may not be NORMAL. All runs of a frame have the same, and earlier versions ignore it."""
+
+    priority: _Priority = 1
+    after: _Number = 0  # from HIGH on: the first number of the topic's last frame with this priority or a higher one
+
+
 class TopicFrame(msgspec.Struct, array_like=True, gc=False):
     """A frame of the publish socket, without the topic before it."""
 
@@ -206,12 +214,8 @@ class TopicFrameWithTerms(TopicFrame):
     terms: BroadcastTerms | None = None
 
 
-class _ReceivedTopicFrame(TopicFrame):
-    runs: list[TracedTopicRun]  # type: ignore[assignment]  # as in ``ReceivedFrame``
-
-
-class _ReceivedTopicFrameWithTerms(TopicFrameWithTerms):
-    runs: list[TracedTopicRun]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+class ReceivedTopicFrame(TopicFrameWithTerms):
+    runs: list[RankedTopicRun]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
 class _Versioned(msgspec.Struct, array_like=True):
@@ -234,9 +238,7 @@ class _DetailedFailure(_Failure):
 
 encode = msgspec.msgpack.Encoder().encode
 _frame_decoder = msgspec.msgpack.Decoder(ReceivedFrame)
-_topic_decoder = LateDecoder(_ReceivedTopicFrame)
-_terms_decoder = LateDecoder(_ReceivedTopicFrameWithTerms)
-_TERMS_HEADER: Final = 0x90 + len(TopicFrameWithTerms.__struct_fields__)  # of an array with terms
+_topic_decoder = LateDecoder(ReceivedTopicFrame)
 _version_decoder = LateDecoder(_Versioned)
 _failure_decoder = LateDecoder(_Failure)
 _details_decoder = LateDecoder(_DetailedFailure)
@@ -342,19 +344,24 @@ def _check_part(run: Run, runs: int) -> None:
         raise ProtocolViolation("malformed_frame", "an attachment's run shares its frame")
 
 
-def decode_topic_frame(data: bytes | memoryview) -> TopicFrame:
+def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     """Decode a frame of the publish socket, without the topic before it. Raises ``ProtocolViolation``."""
     try:
-        has_terms = data[:1] == bytes([_TERMS_HEADER])
-        frame = _terms_decoder.decode(data) if has_terms else _topic_decoder.decode(data)
+        frame: ReceivedTopicFrame = _topic_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise _undecodable(data, error) from None
-    _check_version(frame.version)
-    if not frame.runs or not all(run.payloads for run in frame.runs):
+    if frame.version != WIRE_VERSION:
+        _check_version(frame.version)
+    count = 0
+    for run in frame.runs:
+        if not run.payloads:
+            raise ProtocolViolation("malformed_frame", "topic frame without messages")
+        if run.keys is not None and len(run.keys) != len(run.payloads):
+            raise ProtocolViolation("malformed_frame", "columns of unequal length")
+        count += len(run.payloads)
+    if not count:
         raise ProtocolViolation("malformed_frame", "topic frame without messages")
-    if not all(run.keys is None or len(run.keys) == len(run.payloads) for run in frame.runs):
-        raise ProtocolViolation("malformed_frame", "columns of unequal length")
-    if has_terms and sum(len(run.payloads) for run in frame.runs) != 1:
+    if frame.terms is not None and count != 1:
         raise ProtocolViolation("malformed_frame", "the terms of one message, with several")
     return frame
 

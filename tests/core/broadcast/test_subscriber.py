@@ -79,14 +79,14 @@ def test_only_so_many_frames_are_parked(started: TopicSubscriber[str]) -> None:
     assert started.expected == 3 + MAX_PARKED_FRAMES
 
 
-def test_only_a_window_of_bytes_is_parked(started: TopicSubscriber[str]) -> None:
+def test_only_a_window_and_one_frame_are_parked(started: TopicSubscriber[str]) -> None:
     for first in range(3, 9):
         started.receive(1.0, first, 1, WINDOW // 3, str(first))
     assert [effect for effect in started.receive(1.0, 2, 1, 1, "two") if isinstance(effect, Deliver)] == [
-        Deliver(name) for name in ("two", "3", "4", "5")
+        Deliver(name) for name in ("two", "3", "4", "5", "6")
     ]
-    started.receive(1.0, 7, 1, WINDOW // 3, "7")
-    assert started.receive(1.0, 6, 1, 1, "6") == [Deliver("6"), Deliver("7")]
+    started.receive(1.0, 8, 1, 2 * WINDOW, "8")
+    assert started.receive(1.0, 7, 1, 1, "7") == [Deliver("7"), Deliver("8")]
 
 
 def test_a_frame_parked_twice_counts_once(started: TopicSubscriber[str]) -> None:

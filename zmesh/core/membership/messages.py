@@ -121,6 +121,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0  # the voters that it asks for; 0 for the default
     voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the strong store, while it leads that
     tells_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
+    parcel_bytes: Count = 0  # it takes published messages up to this size over links, and keeps the newest for viewers
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""

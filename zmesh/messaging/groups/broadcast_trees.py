@@ -34,7 +34,7 @@ from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.interfaces import Seal
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.groups.laggards import Claim
-from zmesh.messaging.groups.subscriptions import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
+from zmesh.messaging.groups.members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.link import Link, LinkTable
 from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.outbox import Origin, Outbox, Route

@@ -8,11 +8,12 @@ messages for as long as it has room, and is told of those that it misses.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final, Protocol
 
 from msgspec import Struct
 
-from zmesh.core.broadcast import LAG_LIMIT_S, ROOM_WINDOWS
+from zmesh.core.broadcast import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
 from zmesh.core.life import LossCause
 from zmesh.incidents import IncidentKind
 from zmesh.messaging.outbox import Origin
@@ -67,6 +68,7 @@ class Holder:
         self.released_bytes = self.reviewed_bytes = 0  # in total: now, and at the last review
         self.progress_at = 0.0
         self.lagged_bytes = 0  # of a laggard: what it held when it became one
+        self.urgent_bytes = 0  # of a laggard: urgent messages that it was given beyond its room
         self.gaps: dict[Origin, tuple[int, int]] = {}  # what it misses now: the first number, and how many
 
 
@@ -86,20 +88,28 @@ class Laggards:
         self._holding: dict[Holder, None] = {}
         self._review_at = 0.0
 
-    def claim(self, agent_id: int, source: GroupSource, topic: bytes) -> Claim | None:
-        """The creditor for an agent's next messages; None if it has no room. ``hold`` or ``skip`` must follow."""
+    def claim(self, agent_id: int, source: GroupSource, topic: bytes, urgent_bytes: int = 0) -> Claim | None:
+        """The creditor for an agent's next messages; None if it has no room. ``hold`` or ``skip`` must follow.
+
+        ``urgent_bytes`` is their size if they are urgent.
+        """
         holder = self._holders.get(agent_id)
         if holder is None:
             holder = self._holders[agent_id] = Holder(agent_id)
         if not holder.lagged_bytes:
             return holder.claims.get(source) or Claim(holder, source, topic)
-        return None if holder.gaps or holder.held_bytes >= self._room_bytes else Claim(holder, None, topic)
+        if holder.gaps or holder.held_bytes >= self._room_bytes:
+            if not urgent_bytes or holder.urgent_bytes >= URGENT_BYTES:
+                return None
+            holder.urgent_bytes += urgent_bytes
+        return Claim(holder, None, topic)
 
     def hold(self, claim: Claim, size: int) -> int:
         """Count bytes that the agent has not finished at once. Returns how many of them use the source's credit."""
         holder, source = claim.holder, claim.source
         if holder not in self._holding:
             self._holding[holder] = None
+            self._runtime.alarms.stir()
             holder.progress_at = self._runtime.clock()
         claim.size += size
         holder.held_bytes += size
@@ -135,9 +145,9 @@ class Laggards:
             self._holding.pop(holder, None)
             self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {agent_id}")
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float) -> float:
         if now < self._review_at:
-            return
+            return self._review_at if self._holding else inf
         self._review_at = now + REVIEW_S
         for holder in list(self._holding):
             if holder.released_bytes != holder.reviewed_bytes:
@@ -146,6 +156,7 @@ class Laggards:
                 self._review_laggard(holder)
             if not holder.lagged_bytes:
                 self._review(holder, now)
+        return self._review_at if self._holding else inf
 
     def _review(self, holder: Holder, now: float) -> None:
         claims = holder.claims.items()
@@ -176,7 +187,7 @@ class Laggards:
         """End its gaps when half of its room is free, and wait for it again when it has nearly caught up."""
         if holder.held_bytes > self._room_bytes // 2:
             return
-        gaps, holder.gaps = holder.gaps, {}
+        gaps, holder.gaps, holder.urgent_bytes = holder.gaps, {}, 0
         for origin, (first, count) in gaps.items():
             self._missed(holder.agent_id, origin, first, count)
         if holder.held_bytes <= holder.lagged_bytes // 4:

@@ -1,8 +1,7 @@
 """Groups and broadcast: one message for many agents.
 
-Every published message goes through ``Groups.publish``. ``PublishedTopic.append`` numbers it, and ``flush`` sends all
-messages of one turn of the event loop to the subscribers as one frame. ``subscriptions.py`` receives what peers
-publish.
+``Groups.publish`` checks a message, and appends it to its topic (``topics.py``), which sends it. ``subscriptions.py``
+receives what peers publish. Members that want only the newest message have ``newest.py`` and ``viewers.py``.
 
 In a *near* mesh, of up to 32 members, every node subscribes to every other. In a *wide* one that would be n connections
 for each of n nodes. There broadcasts travel along trees (``broadcast_trees.py``), and a node with agents in groups
@@ -17,9 +16,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from itertools import repeat
+from math import inf
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -27,23 +26,14 @@ from msgspec.structs import replace
 
 from zmesh.core.broadcast import (
     PastTopic,
-    PatternIndex,
-    PublisherEffect,
-    Record,
-    RecordPage,
     RetainedRecords,
-    SendRepair,
-    SubscriberLagging,
-    TellSubscriber,
-    TopicPublisher,
-    matches,
     name_error,
 )
 from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import MAX_QUEUES, NodeRecord
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, UsageError
 from zmesh.incidents import IncidentKind
-from zmesh.interfaces import Outlet, PeerAddress, Seal
+from zmesh.interfaces import PeerAddress, Seal
 from zmesh.messaging.arguments import (
     check_callback,
     check_terms,
@@ -57,48 +47,41 @@ from zmesh.messaging.arguments import (
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups.laggards import Claim
-from zmesh.messaging.groups.queues import QueuedDelivery, Queues
-from zmesh.messaging.groups.subscriptions import (
+from zmesh.messaging.groups.members import (
     BROADCAST_TOPIC,
     GROUP,
+    NEWEST,
     PATTERN,
     LocalMembers,
-    PublishedMessages,
-    Subscriptions,
-    TopicFeed,
     group_of,
-    opened_records,
-    retained_batch,
+    newest_topic_of,
     topic_of,
 )
-from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import Mailboxes, NoCredit
+from zmesh.messaging.groups.newest import NewestSubscribers
+from zmesh.messaging.groups.parcels import LargeMessages, Parcels
+from zmesh.messaging.groups.queues import QueuedDelivery, Queues
+from zmesh.messaging.groups.subscriptions import Subscriptions, TopicFeed
+from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
+from zmesh.messaging.groups.viewers import Viewers
 from zmesh.messaging.message_reports import UNKNOWN, MessageIdParts, report_with
-from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
-from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.registry.registry import StartupPeers
 from zmesh.security.pauses import Pauses
 from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.security.sealing import purpose_of_publication
 from zmesh.wire.data import (
-    SEALED,
     BroadcastTerms,
     MessageReport,
-    RetainedPage,
-    RetainedRecord,
-    TopicFrame,
-    TopicFrameWithTerms,
     TopicNote,
     TopicNoteKind,
-    TopicRun,
-    TracedTopicRun,
-    TraceHeaders,
-    encode,
-    encode_retained,
 )
-from zmesh.wire.limits import ATTACHMENT_BYTES, FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
+from zmesh.wire.limits import (
+    ATTACHMENT_BYTES,
+    GROUP_NAME_BYTES,
+    INLINE_BYTES,
+    LAST_CHUNK_BYTES,
+)
+from zmesh.wire.parcels import WantRetained
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -107,6 +90,9 @@ MAX_GROUPS: Final = 10_000  # in use at a time: each takes some kB here and at e
 ROOM_INTERVAL_S: Final = 0.1  # between two searches for unused groups, when there are too many
 SUBSCRIBE_TIMEOUT_S: Final = 2.0  # many round trips and handshakes
 FIRST_TIMEOUT_S: Final = 10.0  # in a wide mesh, all nodes must first get the announcement and connect
+PAUSE_S: Final = 0.002  # a publisher that never has to wait lets the loop run this often, if viewers depend on that
+PAUSE_TURNS: Final = 4  # to read their requests, choose a round, start its task, and send it
+QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
 
 MAX_LAST: Final = 1_000_000
 MAX_LIMIT_BYTES: Final = 1 << 30
@@ -173,6 +159,7 @@ class Groups:
         """``announce_agent`` announces the queues of an agent, ``announce_publisher`` that this node publishes."""
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
+        self._mailboxes = plane.mailboxes
         self._queues = queues
         self._announce_agent = announce_agent
         self._announce_publisher = announce_publisher
@@ -180,8 +167,15 @@ class Groups:
         self._members = LocalMembers(runtime, plane.mailboxes)
         self.trees = BroadcastTrees(runtime, plane.dispatcher, links, self._members, seal, self._broadcasts_progressed)
         self._away: dict[str, None] = {}  # peers that are dead or have left
-        self.publisher = Publisher(runtime, links, plane.mailboxes, self._members, self.trees, self._away)
-        self.subscriptions = Subscriptions(runtime, links, plane.mailboxes, self._members, self.trees.position_of)
+        self._parcels = parcels = Parcels(runtime, links)
+        self._newest = NewestSubscribers(runtime, links, parcels)
+        self._viewers = Viewers(runtime, plane.mailboxes, self._members, parcels, self._newest)
+        self.publisher = Publisher(plane, self._members, parcels, self._newest, self.trees, self._away)
+        self.subscriptions = Subscriptions(
+            runtime, links, plane.mailboxes, self._members, self._viewers, parcels, self.trees.position_of
+        )
+        self._pause_at = 0.0
+        self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
         self._retentions: dict[str, Retention | None] = {}  # by group or pattern, in the order of their declaration
         self._peers: dict[
@@ -193,7 +187,8 @@ class Groups:
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
         plane.dispatcher.register_topic_notes(self._receive_notes)
-        runtime.call_each_tick(self._tick)
+        for look in (self.publisher.tick, self.subscriptions.tick, self.trees.tick):
+            runtime.alarms.add(look)
         plane.message_reports.topics.append(self._report_of)
         links.on_connected.append(self.subscriptions.reconnected)
         links.on_renewed += self.subscriptions.renew, self.trees.greet_again
@@ -204,9 +199,27 @@ class Groups:
     def close(self, error: NetworkError) -> None:
         """Stop. Tasks that wait for a receipt get ``error``."""
         self.subscriptions.close()
+        self._viewers.close()
         self.publisher.close(error)
 
     # -- publishing ----------------------------------------------------------------------------------------------------
+
+    def publish_at_once(self, from_agent: int, group: str | None, payload: bytes) -> Receipt | None:
+        """``publish`` for a plain message that need not wait. Returns None, and does nothing, for any other.
+
+        This is the hot path. The checks of the first message hold for all that follow it in the same frame.
+        """
+        topic = self._published.get(group)
+        if topic is None or topic.budget <= 0 or type(payload) is not bytes or len(payload) > self._plain_bytes:
+            return None
+        if topic.sender != from_agent and (
+            self._runtime.access.policy is not None
+            or (self.publisher.awaited or not self._has_begun if group is None else self._queues.are_there(group))
+        ):
+            return None
+        if self._newest.lanes and self._runtime.clock() >= self._pause_at:
+            return None
+        return topic.append_plain(from_agent, payload)
 
     async def publish(
         self,
@@ -215,33 +228,55 @@ class Groups:
         payload: bytes,
         key: str = "",
         terms: BroadcastTerms | None = None,
+        priority: MessagePriority = MessagePriority.NORMAL,
     ) -> Receipt:
         """Send to every other agent in a group, or in the mesh if ``group`` is None. ``terms`` are for broadcasts."""
-        if type(payload) is not bytes:
-            payload = checked_payload(payload, self._runtime.max_message_bytes)
-        if len(payload) > ATTACHMENT_BYTES:
-            raise MessageTooLarge(
-                f"{len(payload)} bytes: a published message holds at most {ATTACHMENT_BYTES}; use agent.send for "
-                "larger ones"
-            )
+        runtime = self._runtime
+        if type(payload) is not bytes or len(payload) > self._plain_bytes:
+            payload = self._checked(group, payload)
         key = checked_key(key) if key else ""  # before the topic is opened, so that a wrong key opens none
-        if self._runtime.access.policy is not None:
+        if runtime.access.policy is not None:
             self._check_publish(from_agent, group)
-            self._runtime.access.check_publish_openly(group)
+            runtime.access.check_publish_openly(group)
         if not self._has_begun or (group is None and self.publisher.awaited):
             await self._wait_for_subscribers(is_broadcast=group is None)
         topic = self._published.get(group) or await self._open_topic(group)
         if topic.budget <= 0:
-            await topic.wait_for_room(len(payload))
+            await topic.wait_for_room(len(payload), priority)
             topic = self._published.get(group) or await self._open_topic(group)  # it may have been forgotten meanwhile
-        trace = self._runtime.tracing.headers() if self._runtime.tracing.is_on else None
+        trace = runtime.tracing.headers() if runtime.tracing.is_on else None
         if terms is None and trace is None:
-            number = topic.append(from_agent, payload, key)
+            number = topic.append(from_agent, payload, key, priority)
         else:
-            number = topic.send_alone(from_agent, payload, key, terms, trace)
-        if group is None or not (queued := await self._queues.publish(from_agent, group, payload, key)):
-            return Receipt(topic, number)
-        return Receipt(QueuedDelivery(topic, queued), number)
+            number = topic.send_alone(from_agent, payload, key, terms, trace, priority)
+        receipt = Receipt(topic, number)
+        if group is not None and self._queues.are_there(group):
+            topic.end_plain()
+            if queued := await self._queues.publish(from_agent, group, payload, key):
+                receipt = Receipt(QueuedDelivery(topic, queued), number)
+        if self._newest.lanes or len(payload) > ATTACHMENT_BYTES:
+            await self._pause()
+        return receipt
+
+    def _checked(self, group: str | None, payload: bytes) -> bytes:
+        """Raises ``UsageError``, ``MessageTooLarge``."""
+        most_bytes = self._runtime.max_message_bytes
+        payload = checked_payload(payload, most_bytes)
+        if group is None and len(payload) > ATTACHMENT_BYTES:
+            raise MessageTooLarge(
+                f"{len(payload)} bytes: a broadcast holds at most {ATTACHMENT_BYTES}; publish larger ones to a group"
+            )
+        if group is not None and len(payload) > most_bytes - QUEUED_BYTES and self._queues.are_there(group):
+            room = most_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
+            checked_payload(payload, room, "max_message_bytes, less the group's name and the key for its queues,")
+        return payload
+
+    async def _pause(self) -> None:
+        """Let the loop run: a camera that blocks between its pictures would otherwise never send one."""
+        if self._runtime.clock() >= self._pause_at:
+            for _ in range(PAUSE_TURNS):
+                await asyncio.sleep(0)
+            self._pause_at = self._runtime.clock() + PAUSE_S
 
     async def _topic_to_read(self, from_agent: int, group: str) -> PublishedTopic:
         """The topic of a group, once all nodes with agents in it have had time to subscribe."""
@@ -264,24 +299,37 @@ class Groups:
 
     def memberships(self) -> list[tuple[str, int]]:
         """The groups and patterns that agents here have joined, each with an agent, but not those joined in a queue."""
-        return self._members.all()
+        return self._members.all() + self._viewers.all()
 
     def is_member(self, agent_id: int, group: str) -> bool:
         """Whether an agent here has joined a group, by its name or by a pattern, but not in a queue."""
-        return self._members.is_received_by(agent_id, topic_of(group))
+        is_viewer = any(viewer.agent_id == agent_id for viewer in self._viewers.of(group))
+        return is_viewer or self._members.is_received_by(agent_id, topic_of(group))
 
-    async def publish_sealed(self, from_agent: int, group: str, payload: bytes) -> Receipt:
+    @property
+    def _is_in_groups(self) -> bool:
+        return self._members.is_in_groups or bool(self._viewers.by_topic)
+
+    async def publish_sealed(
+        self, from_agent: int, group: str, payload: bytes, priority: MessagePriority = MessagePriority.NORMAL
+    ) -> Receipt:
         """Send a message that only the nodes with agents in the group now can read."""
         if self._runtime.sealer is None:
             raise UsageError("this node has no keys to seal with")
+        most_bytes = self._runtime.max_message_bytes
+        payload = checked_payload(payload, most_bytes)
         topic = await self._topic_to_read(from_agent, group)
-        await topic.wait_for_room(len(payload))
+        await topic.wait_for_room(len(payload), priority)
         readers = [name for name in topic.readers() if not self._runtime.sealer.revocation_of(name)]
         older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
         check_sealable(group, has_queues=self._queues.are_there(group), older=older)
         purpose = purpose_of_publication(from_agent, group)
-        data = self._runtime.sealer.seal(checked_payload(payload, ATTACHMENT_BYTES), readers, purpose)
-        return Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers()))
+        data = self._runtime.sealer.seal(payload, readers, purpose)
+        checked_payload(data, max(most_bytes, LAST_CHUNK_BYTES), "with its seal, max_message_bytes")
+        receipt = Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority))
+        if self._newest.lanes or len(data) > ATTACHMENT_BYTES:
+            await self._pause()
+        return receipt
 
     def _check_publish(self, from_agent: int, group: str | None) -> None:
         """Raises ``Refused`` if other nodes would refuse what this agent publishes there."""
@@ -387,15 +435,21 @@ class Groups:
 
     # -- joining and leaving -------------------------------------------------------------------------------------------
 
-    async def join(self, agent: GroupMember, group: str, last: int, queue: str | None) -> None:
+    async def join(
+        self, agent: GroupMember, group: str, last: int, queue: str | None, *, is_newest: bool = False
+    ) -> None:
         """See ``Agent.join_group``."""
+        if type(is_newest) is not bool:
+            raise UsageError(f"newest={is_newest!r:.60} must be True or False")
+        if is_newest and queue is not None:
+            raise UsageError("a queue gets every message: join without queue=, or without newest=True")
         self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent.agent_id)
         if queue is not None:
             self._join_queue(agent, group, queue, last)
             return
         self._leave_queue(agent, group)
         agent_id = agent.agent_id
-        feeds = await self._subscribe(agent_id, checked_group(group), last)
+        feeds = await self._subscribe(agent_id, checked_group(group), last, is_newest)
         recalls = self.subscriptions.recalls
         wait_s = self._runtime.patient(GROUP_TIMEOUT_S)
         try:
@@ -410,7 +464,7 @@ class Groups:
             late = ", ".join(dict.fromkeys(waited_for))
             logger.warning("group %r: %s did not confirm within %g s; it is still being asked", group, late, wait_s)
 
-    async def _subscribe(self, agent_id: int, group: str, last: int) -> list[TopicFeed]:
+    async def _subscribe(self, agent_id: int, group: str, last: int, is_newest: bool) -> list[TopicFeed]:
         """Subscribe to a group at all peers. Returns their feeds.
 
         Runs as a loop callback because it may start handlers. Each handler is a task, and cannot be started from inside
@@ -421,12 +475,20 @@ class Groups:
         def subscribe() -> None:
             if subscribed.done():
                 return
-            if self._is_wide and not self._members.is_in_groups:
+            if self._is_wide and not self._is_in_groups:
                 self._connect_all(is_in_groups=True)
-            self.subscriptions.recall(topic_of(group), agent_id, last)
-            topic = self._members.join(agent_id, group, last)
-            self.publisher.deliver_retained(group, agent_id, last)
+            if not is_newest:
+                self.subscriptions.recall(topic_of(group), agent_id, last)
+                topic, other = self._members.join(agent_id, group, last), newest_topic_of(group)
+                self.publisher.deliver_retained(group, agent_id, last)
+            elif agent_id in self._mailboxes:
+                topic, other = self._viewers.join(agent_id, group, last), topic_of(group)
+            else:  # closed a moment ago
+                subscribed.set_result([])
+                return
             subscribed.set_result(self.subscriptions.subscribe(topic))
+            self._remove_member(agent_id, other)  # an agent is in a group in one way
+            self.subscriptions.stop_recalls(agent_id)
 
         self._runtime.loop.call_soon(subscribe)
         return await subscribed
@@ -460,24 +522,24 @@ class Groups:
 
     def _unsubscribe(self, agent_id: int, group: str) -> list[str]:
         """Leave a group. Returns the peers that must learn of it."""
-        told = self._remove_member(agent_id, topic_of(group))
+        told = self._remove_member(agent_id, topic_of(group)) or self._remove_member(agent_id, newest_topic_of(group))
         self.subscriptions.stop_recalls(agent_id)
         return told
 
-    def _remove_member(self, agent_id: int, topic: bytes) -> list[str]:
-        if not self._members.leave(agent_id, topic):
+    def _remove_member(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> list[str]:
+        if not (self._members.leave(agent_id, topic) or self._viewers.leave(agent_id, topic, is_closed=is_closed)):
             return []
         if self._pauses:
             self._review_pauses()
         told = self.subscriptions.unsubscribe_unused(topic)
-        if not self._members.is_in_groups and self._is_wide:
+        if not self._is_in_groups and self._is_wide:
             self._connect_all(is_in_groups=False)
         return told
 
     def forget_agent(self, agent_id: int) -> None:
         """Remove a closed agent from all groups."""
-        for topic in self._members.topics_of(agent_id):
-            self._remove_member(agent_id, topic)
+        for topic in self._members.topics_of(agent_id) + self._viewers.topics_of(agent_id):
+            self._remove_member(agent_id, topic, is_closed=True)
         self._note_queues(agent_id, {})
         recalls = self.subscriptions.recalls
         recalls.drop(recalls.of(agent_id), is_closed=True)
@@ -503,7 +565,8 @@ class Groups:
         before = self._peers.get(node_id)
         is_new = before is None or before[0].incarnation != incarnation
         self._peers[node_id] = record, address
-        self._connect(record, address, is_in_groups=self._members.is_in_groups)
+        self._parcels.set_peer(node_id, record.parcel_bytes)
+        self._connect(record, address, is_in_groups=self._is_in_groups)
         if before is not None and is_new:
             self.publisher.forget_incarnation(node_id)
         if is_new or node_id in self._away:
@@ -513,7 +576,9 @@ class Groups:
     def _connect(self, record: NodeRecord, address: PeerAddress | None, *, is_in_groups: bool) -> None:
         """In a wide mesh, subscribe only to peers that publish to groups, and only if an agent here is in a group."""
         if not self._is_wide or (record.publishes and is_in_groups):
-            self.subscriptions.connect(record.node_id, record.incarnation, address)
+            self.subscriptions.connect(
+                record.node_id, record.incarnation, address, keeps_newest=record.parcel_bytes > 0
+            )
         else:
             self.subscriptions.disconnect(record.node_id)  # from an earlier incarnation, perhaps
             if record.publishes:
@@ -534,7 +599,7 @@ class Groups:
         else:
             self.trees.turn_off()
             self.subscriptions.start_broadcasts()
-        self._connect_all(is_in_groups=self._members.is_in_groups)
+        self._connect_all(is_in_groups=self._is_in_groups)
 
     def peer_away(self, node_id: str) -> None:
         """Stop waiting for a peer that is dead or has left, until it returns."""
@@ -545,6 +610,7 @@ class Groups:
 
     def forget_peer(self, node_id: str) -> None:
         self._peers.pop(node_id, None)
+        self._parcels.forget_peer(node_id)
         self._away.pop(node_id, None)
         self.trees.forget_member(node_id)
         self.subscriptions.disconnect(node_id)
@@ -579,373 +645,17 @@ class Groups:
                 self.subscriptions.receive_note(node_id, note)
         self.subscriptions.receive_repairs(node_id, repairs)
 
-    def _tick(self, now: float) -> None:
-        self.publisher.tick(now)
-        self.subscriptions.tick(now)
-        self.trees.tick(now)
-
-
-# -- one topic ---------------------------------------------------------------------------------------------------------
-
-
-class PublishedTopic(SendQueue):
-    """A group, or the broadcast, as this node publishes it. Numbers its messages, and sends them in batches.
-
-    Publishing waits when the slowest subscriber, or the slowest agent here, is a window behind.
-    """
-
-    __slots__ = (
-        "_away",
-        "_behind",
-        "_flush_scheduled",
-        "_held_here_bytes",
-        "_links",
-        "_mailboxes",
-        "_members",
-        "_next",
-        "_outlet",
-        "_patterns",
-        "_receipts",
-        "_runs",
-        "_runtime",
-        "_terms",
-        "_undelivered",
-        "machine",
-        "origin",
-        "receipt_prefix",
-        "retained",
-        "topic",
-    )
-
-    def __init__(
-        self,
-        topic: bytes,
-        runtime: NodeRuntime,
-        links: LinkTable,
-        mailboxes: Mailboxes,
-        outlet: Outlet,
-        members: LocalMembers,
-        patterns: PatternSubscribers,
-        behind: dict[PublishedTopic, None],
-        away: Collection[str],
-        past: PastTopic = PastTopic(),  # noqa: B008  # it is frozen
-    ) -> None:
-        """``behind`` collects the topics of which some subscriber may lack messages. ``away`` has dead nodes."""
-        super().__init__(runtime.window_bytes)
-        self.topic = topic
-        self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s, away)
-        self.receipt_prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{topic[:-1].decode()}:"
-        self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
-        self.retained: RetainedRecords | None = None  # for agents that join late
-        self._runtime = runtime
-        self._links = links
-        self._mailboxes = mailboxes
-        self._outlet = outlet
-        self._members = members
-        self._patterns = patterns
-        self._behind = behind
-        self._away = away
-        self._runs: list[TopicRun] = []  # of the next frame
-        self._terms: BroadcastTerms | None = None  # of its only message
-        self._next = past.next_record  # the number of the next message
-        self._flush_scheduled = False
-        self._undelivered: list[PublishedMessages] = []  # sent, and not handed to this node's own agents yet
-        self._held_here_bytes = 0
-        self._receipts = AckWaiters(runtime.loop)
-
-    def append(self, from_agent: int, payload: bytes, key: str = "") -> int:
-        """Number a message and add it to the next frame. Returns the number."""
-        if not self._runs or self._runs[-1].from_agent != from_agent or (self._runs[-1].keys is None) is bool(key):
-            self._runs.append(TopicRun(from_agent, [], [] if key else None))
-            self._flush_soon()
-        run = self._runs[-1]
-        run.payloads.append(payload)
-        if run.keys is not None:
-            run.keys.append(key)
-        number = self._next
-        self._next = number + 1
-        self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
-        if self.pending_bytes > FRAME_BYTES:
-            self.flush()
-        return number
-
-    def send_alone(
-        self,
-        from_agent: int,
-        payload: bytes,
-        key: str = "",
-        terms: BroadcastTerms | None = None,
-        trace: TraceHeaders | None = None,
-    ) -> int:
-        """Number a message and send it in a frame of its own, with its terms and its trace. Returns the number."""
-        self.flush()
-        self._terms = terms
-        if trace is not None:
-            self._runs.append(TracedTopicRun(from_agent, [], [] if key else None, trace))
-        number = self.append(from_agent, payload, key)
-        self.flush()
-        self._terms = None
-        return number
-
-    def readers(self) -> list[str]:
-        """The nodes with agents in the group, as far as this node knows, and this node itself."""
-        names = [self._runtime.node_id, *self.machine.subscribers, *self._patterns.matching(self.origin.group or "")]
-        return list(dict.fromkeys(names))
-
-    def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None) -> int:
-        """Number a sealed message and send it alone, with terms that mark it as sealed. Returns the number."""
-        message_id = f"{self.receipt_prefix}{self._next:x}"
-        kind, priority = MessageType.BROADCAST + SEALED, MessagePriority.NORMAL
-        terms = BroadcastTerms(message_id, self._runtime.wall_ms(), kind, priority, 0)
-        return self.send_alone(from_agent, sealed, "", terms, trace)
-
-    def _flush_soon(self) -> None:
-        if not self._flush_scheduled:
-            self._flush_scheduled = True
-            self._runtime.loop.call_soon(self._flush_and_deliver)
-
-    def _flush_and_deliver(self) -> None:
-        self._flush_scheduled = False
-        self.flush()
-        undelivered, self._undelivered = self._undelivered, []
-        for frame in undelivered:
-            held = self._members.deliver(self.topic, self.origin, frame, self, is_own=True)
-            self.release(frame.size - held)
-            self._runtime.statistics.messages_published += sum(len(run.payloads) for run in frame.runs)
-
-    def flush(self) -> None:
-        """Send everything appended so far as one frame."""
-        runs, first = self._runs, self.machine.next_record
-        if not runs or self.closed is not None:
-            return
-        self._runs = []
-        runtime = self._runtime
-        count, timestamp = self._next - first, runtime.wall_ms()
-        frame = TopicFrame(WIRE_VERSION, runtime.incarnation, first, timestamp, runs)
-        terms = self._terms
-        if terms is not None:
-            frame = TopicFrameWithTerms(WIRE_VERSION, runtime.incarnation, first, timestamp, runs, terms)
-        data = self.topic + encode(frame)
-        if self.origin.group is not None and not self.machine.was_published_to:
-            for node_id in self._patterns.matching(self.origin.group):
-                self.enlist(node_id)
-        if self.retained is not None:
-            self._retain(self.retained, runs, first, timestamp)
-        self._outlet.publish(data)  # never waits; a subscriber that lags too far behind misses it
-        runtime.statistics.frames_sent += 1
-        runtime.statistics.bytes_sent += len(data)
-        self.tell_subscribers(self.machine.published(runtime.clock(), count, data))
-        self._push(count, data)
-        self._undelivered.append(PublishedMessages(runs, first, timestamp, len(data), terms))
-        self._held_here_bytes += len(data)
-        self._flush_soon()
-        self.refill(self._credit)
-        self.update_room()
-
-    def _push(self, count: int, data: bytes) -> None:
-        """Send a frame by other means than the publish socket, if the topic has any."""
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether this topic could be forgotten, and created again with the same numbers, without any effect."""
-        is_busy = self._runs or self._undelivered or self._held_here_bytes or self._receipts.waiting
-        is_wanted = self.waiting_senders or (self.retained is not None and len(self.retained))
-        return not is_busy and not is_wanted and self.machine.is_settled
-
-    # -- subscribers ---------------------------------------------------------------------------------------------------
-
-    def matches(self, pattern: str) -> bool:
-        """Whether this is a group that ``pattern`` matches. No pattern matches the broadcast."""
-        return self.origin.group is not None and matches(pattern, self.origin.group)
-
-    def enlist(self, node_id: str) -> None:
-        """Make a subscriber of a node whose pattern matches this topic, and tell it that the topic exists."""
-        self.tell_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
-
-    def tell_subscribers(self, effects: Iterable[PublisherEffect]) -> None:
-        """Send notes and repairs to subscribers."""
-        self._behind[self] = None
-        for effect in effects:
-            link = self._links.link_to_node(effect.node_id)
-            if isinstance(effect, SubscriberLagging):
-                self._runtime.losses.note(
-                    LossCause.LAGGING_SUBSCRIBER,
-                    self.receipt_prefix,
-                    self.machine.acked,
-                    detail="its publisher no longer waits for the node, which counts what it misses",
-                    to_node=effect.node_id,
-                )
-                logger.warning(
-                    "node %s lags behind in %r: publishing continues without waiting", effect.node_id, self.topic
-                )
-                if effect.node_id not in self._away:
-                    reason = "it is too slow for what is published here; publishing continues without waiting"
-                    self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
-                self.update_room()
-            elif isinstance(effect, TellSubscriber):
-                kind = TopicNoteKind[effect.note.name]
-                link.add_note(TopicNote(kind, self.topic, self._runtime.incarnation, effect.position))
-            elif isinstance(effect, SendRepair):
-                for frame in effect.frames:
-                    link.add_repair(frame)
-
-    def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """The repairs for a subscriber that lacks everything from ``position`` on."""
-        return self.machine.receive_repair_request(now, node_id, position)
-
-    # -- retained messages ---------------------------------------------------------------------------------------------
-
-    def _retain(self, retained: RetainedRecords, runs: Iterable[TopicRun], first: int, timestamp: int) -> None:
-        evicted = retained.evicted
-        for run in runs:
-            for payload, key in zip(run.payloads, run.keys or repeat(""), strict=False):
-                retained.add(Record(first, timestamp, run.from_agent, key, payload))
-                first += 1
-        self._runtime.statistics.retained_evicted += retained.evicted - evicted
-
-    def retained_page(self, note: TopicNote) -> bytes:
-        """The answer to RECALL and RECALL_MORE; a page without records if nothing is retained."""
-        end, retained = self.machine.next_record, self.retained
-        last = note.position if note.kind is TopicNoteKind.RECALL else 0
-        page = RecordPage(end if last else min(note.position, end), end, ())
-        if retained is not None:
-            page = retained.page_of_last(last, end) if last else retained.page_from(note.position, end)
-        records = [RetainedRecord(r.number, r.timestamp, r.from_agent, r.key, r.payload) for r in page.records]
-        return encode_retained(
-            self.topic, RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
-        )
-
-    def deliver_retained(self, agent_id: int, last: int) -> None:
-        """Give an agent of this node the last retained messages, except its own and those that it gets live."""
-        mailbox, retained = self._mailboxes.get(agent_id), self.retained
-        if mailbox is None or retained is None or not last:
-            return
-        end = self._undelivered[0].first if self._undelivered else self.machine.next_record
-        wanted = [r for r in retained.last_records(last) if r.number < end and r.from_agent != agent_id]
-        wanted = opened_records(self._runtime, self.origin, wanted)
-        if wanted:
-            origin = Origin(self.origin.node_id, self.origin.id_prefix, self.origin.group, is_retained=True)
-            mailbox.deliver(retained_batch(wanted, origin, NoCredit()))
-
-    # -- backpressure and receipts -------------------------------------------------------------------------------------
-
-    def release(self, size: int) -> None:
-        """Take back ``size`` bytes that agents of this node have finished with."""
-        self._held_here_bytes -= size
-        self.update_room()
-
-    @property
-    def serves_other_nodes(self) -> bool:
-        return self.machine.has_subscribers
-
-    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
-        """Whether agents here hold all credit, and this one has finished nothing for ``wait_s``."""
-        return self._held_here_bytes >= self._runtime.window_bytes and now - claim.holder.progress_at >= wait_s
-
-    def update_room(self) -> None:
-        """Wake waiting senders and receipts, because subscribers or agents have made progress."""
-        if self.closed is not None:
-            return
-        self._receipts.acknowledge(self.acked)
-        self.update_credit(self._credit)
-
-    @property
-    def _credit(self) -> int:
-        return min(self.machine.room_bytes, self._runtime.window_bytes - self._held_here_bytes)
-
-    def credit_wanted(self) -> None:
-        """Do nothing: subscribers report their positions unasked, and the machine's timer reminds them."""
-
-    @property
-    def acked(self) -> int:
-        """Every subscriber that is still waited for has all messages below this number."""
-        return self.machine.acked
-
-    def is_acknowledged(self, number: int) -> bool:
-        return number < self.machine.next_record and number < self.acked
-
-    async def acknowledged(self, number: int) -> None:
-        """Wait until every subscriber that is still waited for has the message."""
-        if self.is_acknowledged(number):
-            return
-        self.check_open()
-        await self._receipts.wait(number)
-
-    def is_sent(self, number: int) -> bool:
-        return number < self.machine.next_record
-
-    async def sent(self, number: int) -> None:
-        """Publish the message now, if that has not happened yet."""
-        if not self.is_sent(number):
-            self.check_open()
-            self.flush()
-
-    async def handled(self, number: int) -> None:
-        """Raises ``UsageError``, because subscribers do not report what they have handled."""
-        raise UsageError("subscribers do not report when they have handled a published message: await delivered()")
-
-    def cause_of(self, number: int) -> str:
-        """The cause if the message has failed, else ""."""
-        return LossCause.PEER_LOST if self.closed is not None and not self.is_acknowledged(number) else ""
-
-    def close(self, error: NetworkError) -> None:
-        super().close(error)
-        self._receipts.fail(error)
-
-
-class BroadcastTopic(PublishedTopic):
-    """The broadcast. In a wide mesh it also travels along trees, under the same numbers."""
-
-    __slots__ = ("_trees",)
-
-    def __init__(
-        self,
-        runtime: NodeRuntime,
-        links: LinkTable,
-        mailboxes: Mailboxes,
-        outlet: Outlet,
-        members: LocalMembers,
-        patterns: PatternSubscribers,
-        behind: dict[PublishedTopic, None],
-        away: Collection[str],
-        trees: BroadcastTrees,
-    ) -> None:
-        super().__init__(BROADCAST_TOPIC, runtime, links, mailboxes, outlet, members, patterns, behind, away)
-        self._trees = trees
-
-    @property
-    def serves_other_nodes(self) -> bool:
-        return self.machine.has_subscribers or self._trees.is_on
-
-    def _push(self, count: int, data: bytes) -> None:
-        self._trees.publish(count, data)
-
-    @property
-    def acked(self) -> int:
-        """The subscribers, and the neighbours in the trees, have everything below this number."""
-        return min(self.machine.acked, self._trees.delivered)
-
-    def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """To a node that got broadcasts along trees so far, send again the frames that are held for the trees."""
-        effects = super().repair(now, node_id, position)
-        held = self._trees.held_from(position)
-        return effects if held is None else (SendRepair(node_id, tuple(held)),)
-
-    @property
-    def _credit(self) -> int:
-        return min(super()._credit, self._runtime.window_bytes - self._trees.waiting_bytes)
-
 
 # -- all topics, and their subscribers ---------------------------------------------------------------------------------
 
 MAX_TOPICS_FOR_PEERS: Final = 10_000  # peers choose how many they subscribe to
 SPARE_TOPICS: Final = 5000  # new topics between two searches for unused ones
 MAX_PAST_TOPICS: Final = 20_000  # as many as a subscriber may still know of (MAX_TOPICS_PER_PEER)
-MAX_PATTERNS_PER_NODE: Final = 1_000  # each is matched with every new name, and a peer chooses how many there are
 MAX_GRANTED: Final = 100  # groups that are remembered for each node's socket; more count as all groups
 MAX_GRANTED_NODES: Final = 10_000  # then the oldest is cut off, and subscribes again if it is still there
 LAG_REVIEW_S: Final = 1.0
 NOTHING_PUBLISHED: Final = 1  # the next number of a pattern's own topic, for ever
+POSITION: Final = TopicNoteKind.POSITION  # looked up once
 FROM_SUBSCRIBERS: Final = (
     TopicNoteKind.POSITION,
     TopicNoteKind.REPAIR,
@@ -960,20 +670,20 @@ class Publisher:
 
     def __init__(
         self,
-        runtime: NodeRuntime,
-        links: LinkTable,
-        mailboxes: Mailboxes,
+        plane: DataPlane,
         members: LocalMembers,
+        parcels: Parcels,
+        newest: NewestSubscribers,
         trees: BroadcastTrees,
         away: Collection[str],
     ) -> None:
         """``away`` has the peers that are dead or have left."""
         self._away = away
         self.awaited: dict[str, None] = {}  # nodes that have joined and not yet subscribed to broadcasts
-        self._runtime = runtime
-        self._links = links
-        self._mailboxes = mailboxes
-        self._members = members
+        self._runtime = runtime = plane.runtime
+        self._links = links = plane.links
+        self._newest = newest
+        self._large = LargeMessages(runtime, links, parcels, away)
         self._trees = trees
         self._outlet = runtime.carrier.new_outlet(self)
         self._topics: dict[bytes, PublishedTopic] = {}
@@ -991,6 +701,9 @@ class Publisher:
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._review_at = 0.0
+        ways = self._outlet, members, self._patterns, parcels, self._large, newest, TopicFlusher(runtime.loop)
+        self._parts = TopicParts(runtime, links, plane.mailboxes, *ways, self._behind, away)
+        parcels.register(WantRetained, self._offer_retained)
 
     def start(self) -> None:
         self._outlet.start()
@@ -998,6 +711,7 @@ class Publisher:
     def close(self, error: NetworkError) -> None:
         for topic in self._topics.values():
             topic.close(error)
+        self._newest.close()
         self._outlet.close()
 
     def topic(self, group: str | None) -> PublishedTopic:
@@ -1005,11 +719,10 @@ class Publisher:
         name = topic_of(group)
         topic = self._topics.get(name)
         if topic is None:
-            parts = self._runtime, self._links, self._mailboxes, self._outlet, self._members, self._patterns
             if group is None:
-                topic = BroadcastTopic(*parts, self._behind, self._away, self._trees)
+                topic = BroadcastTopic(self._parts, self._trees)
             else:
-                topic = PublishedTopic(name, *parts, self._behind, self._away, self._past.pop(name, self._other_past))
+                topic = PublishedTopic(name, self._parts, self._past.pop(name, self._other_past))
             self._topics[name] = topic
         return topic
 
@@ -1045,6 +758,15 @@ class Publisher:
         for topic in self._topics.values():
             if topic.matches(group):
                 topic.deliver_retained(agent_id, last)
+
+    def _offer_retained(self, node_id: str, note: WantRetained, _body: bytes | None) -> None:
+        if (node_id, note.topic) not in self._newest.lanes or not note.last:
+            return
+        pattern = group_of(note.topic) or ""
+        for topic in self._topics.values():
+            if topic.retained is not None and topic.matches(pattern):
+                records = topic.retained.last_records(note.last)
+                self._newest.offer_retained(node_id, note.topic, topic.origin.group or "", records)
 
     # -- waiting for subscribers ---------------------------------------------------------------------------------------
 
@@ -1086,15 +808,15 @@ class Publisher:
         except UnicodeDecodeError:
             self.refuse_subscription()
             return False
-        if topic != topic_of(group) or (group is not None and name_error(group)):
+        if topic not in (topic_of(group), newest_topic_of(group or "")) or (group is not None and name_error(group)):
             self.refuse_subscription()
             return False
         if not self._may_subscribe(node_id, group):
             return False
         if group is not None:
             self._note_granted(node_id, group)
-        if topic[0] == PATTERN:
-            if self._subscribe_pattern(node_id, group or ""):
+        if topic[0] in (PATTERN, NEWEST):
+            if self._subscribe_pattern(node_id, topic):
                 self._confirm_pattern(node_id, topic)
         elif topic not in self._topics and not self._has_room():
             self.refuse_subscription()
@@ -1141,6 +863,13 @@ class Publisher:
             for group in [group for group in groups if self._may_subscribe(node_id, group)]:
                 del groups[group]
                 changed[node_id] = None
+        for node_id, group in self._end_forbidden():
+            changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
+        for node_id in changed | dict.fromkeys(self._granted_too_much()):
+            self._cut(node_id)
+
+    def _end_forbidden(self) -> list[tuple[str, str]]:
+        """Returns the nodes, each with a group or a pattern that it has lost."""
         ended: list[tuple[str, str]] = []
         for topic in self._topics.values():
             for node_id in list(topic.machine.subscribers):
@@ -1152,10 +881,11 @@ class Publisher:
             if not self._may_subscribe(node_id, pattern):
                 self._patterns.discard(node_id, pattern)
                 ended.append((node_id, pattern))
-        for node_id, group in ended:
-            changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
-        for node_id in changed | dict.fromkeys(self._granted_too_much()):
-            self._cut(node_id)
+        for node_id, name in list(self._newest.lanes):
+            if not self._may_subscribe(node_id, group_of(name)):
+                self._newest.unsubscribe(node_id, name, LossCause.REFUSED, f"a policy forbids node {node_id} the group")
+                ended.append((node_id, group_of(name) or ""))
+        return ended
 
     def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
         """Report a message that this node has published. Returns None if the id is not of such a message."""
@@ -1163,6 +893,8 @@ class Publisher:
         end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
         if number >= end or (found is not None and found.receipt_prefix != prefix):
             return None
+        if (node_id := self._newest.waits_for(group_of(topic) or "", number)) is not None:
+            return report_with(MessageState.QUEUED, f"it is the newest, and waits until node {node_id} asks for it")
         if found is None or found.is_acknowledged(number):
             return report_with(MessageState.DELIVERED, "it was published, and all subscribed nodes have received it")
         return report_with(MessageState.SENT, "it was published, and a subscribed node has not acknowledged it yet")
@@ -1181,6 +913,8 @@ class Publisher:
         self.stop_expecting(node_id)
         self._declined.pop(node_id, None)
         self._patterns.forget(node_id)
+        for name in self._newest.topics_of(node_id):
+            self._newest.unsubscribe(node_id, name, LossCause.PEER_LOST, f"node {node_id} has gone, or has restarted")
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
         if link is not None:  # drop the notes about the positions of the earlier incarnation
@@ -1194,20 +928,21 @@ class Publisher:
 
         A node that has only renumbered itself still has its patterns, and answers a note about each with its position.
         """
-        patterns = self._patterns.of(node_id)
+        topics = [*map(topic_of, self._patterns.of(node_id)), *self._newest.topics_of(node_id)]
         self.forget_peer(node_id)
-        for pattern in patterns:
-            note = TopicNote(TopicNoteKind.TAIL, topic_of(pattern), self._runtime.incarnation, NOTHING_PUBLISHED)
+        for topic in topics:
+            note = TopicNote(TopicNoteKind.TAIL, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
             self._links.link_to_node(node_id).add_note(note)
 
     # -- patterns (docs/spec/05-broadcast.md, section 8) ---------------------------------------------------------------
 
-    def _subscribe_pattern(self, node_id: str, pattern: str) -> bool:
-        """Make the node a subscriber of all matching topics, now and in future. Returns False if it has too many."""
-        if not self._patterns.add(node_id, pattern):
+    def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
+        """Make the node a subscriber of all matching topics, or of their newest messages. False if it has too many."""
+        pattern, is_newest = group_of(name) or "", name[0] == NEWEST
+        if not (self._newest.subscribe(node_id, name) if is_newest else self._patterns.add(node_id, pattern)):
             self.refuse_subscription()
             return False
-        for topic in self._topics.values():
+        for topic in () if is_newest else self._topics.values():
             if topic.machine.was_published_to and topic.matches(pattern):
                 topic.enlist(node_id)
         return True
@@ -1222,11 +957,11 @@ class Publisher:
         """Handle a subscriber's note about a topic: one of ``FROM_SUBSCRIBERS``."""
         if note.incarnation != self._runtime.incarnation:
             return
-        group = note.topic[1:-1].decode(errors="replace") if note.topic != BROADCAST_TOPIC else None
-        if note.kind is not TopicNoteKind.UNSUBSCRIBED and not self._may_subscribe(node_id, group):
-            return
         topic = self._topics.get(note.topic)
-        if note.topic[0] == PATTERN:
+        group = note.topic[1:-1].decode(errors="replace") if topic is None else topic.origin.group
+        if not self._may_subscribe(node_id, group) and note.kind is not TopicNoteKind.UNSUBSCRIBED:
+            return
+        if topic is None and note.topic[0] in (PATTERN, NEWEST):
             self._receive_pattern_note(node_id, note)
         elif topic is not None:
             self._receive_topic_note(node_id, note, topic)
@@ -1235,11 +970,16 @@ class Publisher:
 
     def _receive_topic_note(self, node_id: str, note: TopicNote, topic: PublishedTopic) -> None:
         now = self._runtime.clock()
-        self._behind[topic] = None
-        if note.kind is TopicNoteKind.POSITION:
+        if note.kind is POSITION:
             topic.machine.receive_position(now, node_id, note.position)
+            if topic.machine.is_behind:
+                self._behind[topic] = None
+                topic.skip_too_large(node_id, note.position)
+            else:
+                self._behind.pop(topic, None)
         elif note.kind is TopicNoteKind.REPAIR:
             topic.tell_subscribers(topic.repair(now, node_id, note.position))
+            topic.skip_too_large(node_id, note.position)
         elif note.kind is TopicNoteKind.UNSUBSCRIBED:
             topic.machine.remove(node_id)
             if note.topic == BROADCAST_TOPIC:
@@ -1248,18 +988,25 @@ class Publisher:
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
                 self._confirm_pattern(node_id, topic_of(pattern))  # it may have left the pattern too, or joined again
         else:
-            self._links.link_to_node(node_id).add_repair(topic.retained_page(note))
+            topic.send_retained(node_id, note)
         topic.update_room()
 
     def _receive_pattern_note(self, node_id: str, note: TopicNote) -> None:
         pattern = note.topic[1:-1].decode(errors="replace")
-        if note.kind is TopicNoteKind.UNSUBSCRIBED:
+        if note.topic not in (topic_of(pattern), newest_topic_of(pattern)) or name_error(pattern):
+            return
+        if note.kind is TopicNoteKind.POSITION:
+            self._subscribe_pattern(node_id, note.topic)  # an old UNSUBSCRIBED may have come late here too
+        elif note.kind is TopicNoteKind.UNSUBSCRIBED and note.topic[0] == NEWEST:
+            self._newest.unsubscribe(node_id, note.topic)
+        elif note.kind is TopicNoteKind.UNSUBSCRIBED:
             self._patterns.discard(node_id, pattern)
-        elif note.kind is TopicNoteKind.POSITION and topic_of(pattern) == note.topic:
-            self._subscribe_pattern(node_id, pattern)  # an old UNSUBSCRIBED may have come late here too
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float) -> float:
         """Remind subscribers that lack messages, and stop waiting for those that stay behind."""
+        for node_id, name in self._large.progressing():
+            if name in self._topics:
+                self._topics[name].machine.keep_waiting(now, node_id)
         for topic in list(self._behind):
             topic.tell_subscribers(topic.machine.handle_timeout(now))
             if topic.machine.next_deadline() is None:
@@ -1267,6 +1014,9 @@ class Publisher:
         if now >= self._review_at:
             self._review_at = now + LAG_REVIEW_S
             self._review_lagging()
+        if self._behind:
+            return now
+        return self._review_at if self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER) else inf
 
     def _review_lagging(self) -> None:
         """End the problem of each subscriber that has caught up, or is gone."""
@@ -1275,40 +1025,3 @@ class Publisher:
             subscribers = (topic.machine.subscribers.get(node_id) for topic in self._behind)
             if node_id in self._away or not any(one is not None and one.lagging for one in subscribers):
                 incidents.end(kind, source=node_id)
-
-
-class PatternSubscribers:
-    """The patterns that peers have subscribed to."""
-
-    def __init__(self) -> None:
-        self._index: PatternIndex[str] = PatternIndex()
-        self._patterns: dict[str, dict[str, None]] = {}  # by node
-
-    def add(self, node_id: str, pattern: str) -> bool:
-        """Returns False if the node has too many patterns."""
-        patterns = self._patterns.setdefault(node_id, {})
-        if pattern not in patterns and len(patterns) >= MAX_PATTERNS_PER_NODE:
-            return False
-        patterns[pattern] = None
-        self._index.add(pattern, node_id)
-        return True
-
-    def discard(self, node_id: str, pattern: str) -> None:
-        patterns = self._patterns.get(node_id, {})
-        if pattern in patterns:
-            del patterns[pattern]
-            self._index.discard(pattern, node_id)
-
-    def forget(self, node_id: str) -> None:
-        for pattern in self._patterns.pop(node_id, {}):
-            self._index.discard(pattern, node_id)
-
-    def all(self) -> list[tuple[str, str]]:
-        """Each node with each of its patterns."""
-        return [(node_id, pattern) for node_id, patterns in self._patterns.items() for pattern in patterns]
-
-    def matching(self, group: str) -> list[str]:
-        return self._index.match(group) if self._index else []
-
-    def of(self, node_id: str) -> list[str]:
-        return list(self._patterns.get(node_id, ()))

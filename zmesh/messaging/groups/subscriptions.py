@@ -9,98 +9,72 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from zmesh.core.backoff import Backoff
 from zmesh.core.broadcast import (
     Deliver,
     Lost,
-    PatternIndex,
+    Overtaken,
     RecallMachine,
     Record,
     RecordPage,
     SubscriberEffect,
     TopicSubscriber,
-    is_pattern,
     matches,
 )
 from zmesh.core.life import LossCause
-from zmesh.errors import ProtocolViolation, Refused
+from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import PeerAddress, Subscription
-from zmesh.messaging.groups.laggards import Claim, GroupSource, Laggards
+from zmesh.messaging.groups.laggards import Claim
+from zmesh.messaging.groups.members import (
+    BROADCAST_TOPIC,
+    GROUP,
+    HIGH,
+    NEWEST,
+    PATTERN,
+    LocalMembers,
+    Newcomers,
+    PublishedMessages,
+    group_of,
+    id_prefix_of,
+    opened_records,
+    retained_batch,
+    topic_of,
+)
+from zmesh.messaging.groups.parcels import Parcels
+from zmesh.messaging.groups.viewers import Viewers
 from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import FREE, Batch, Creditor, Mailbox, Mailboxes
+from zmesh.messaging.mailbox import Batch, Mailboxes
 from zmesh.messaging.outbox import (
     Origin,
     from_origin,
-    messages_with_terms,
-    published_messages,
-    retained_messages,
 )
-from zmesh.messaging.runtime import NodeRuntime, unsealed
-from zmesh.model import MissedMessages
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
-from zmesh.security.sealing import purpose_of_publication, sealed_purpose
 from zmesh.wire.data import (
     RETAINED,
-    SEALED,
-    BroadcastTerms,
     RetainedPage,
     TopicNote,
     TopicNoteKind,
-    TopicRun,
-    TracedTopicRun,
     decode_retained,
     decode_topic_frame,
-    terms_of,
-    trace_of,
 )
+from zmesh.wire.parcels import LargeRepair
 
 logger = logging.getLogger("zmesh.publish")
-
-
-# -- topics ------------------------------------------------------------------------------------------------------------
-
-BROADCAST_TOPIC: Final = b"*\0"
-GROUP: Final = b"g"[0]  # the first byte of a group's topic
-PATTERN: Final = b"p"[0]  # the first byte of a pattern's topic, on which nothing is published
-
-
-def topic_of(group: str | None) -> bytes:
-    """The prefix of a group's frames on the publish socket, or of broadcasts if ``group`` is None.
-
-    The topic of a pattern is only subscribed to. It asks a publisher to send what it publishes to matching groups.
-    """
-    if group is None:
-        return BROADCAST_TOPIC
-    return (b"p" if is_pattern(group) else b"g") + group.encode() + b"\0"
-
-
-def group_of(topic: bytes) -> str | None:
-    """The group or the pattern of a topic; None for the broadcast. Raises ``UnicodeDecodeError``."""
-    return None if topic == BROADCAST_TOPIC else topic[1:-1].decode()
-
-
-class PublishedMessages(Struct):
-    """Messages that were published together. ``first`` is the number of the first one, ``size`` is in bytes."""
-
-    runs: list[TopicRun]
-    first: int
-    timestamp: int
-    size: int
-    terms: BroadcastTerms | None = None  # only for a single message
 
 
 # -- all subscriptions of this node ------------------------------------------------------------------------------------
 
 REPORT_DELAY_S: Final = 0.002
+POSITION: Final = TopicNoteKind.POSITION  # looked up once
 MAX_TOPICS_PER_PEER: Final = 20_000  # twice as many as a node publishes to; a peer could name any number of them
 CROWDED_FEEDS: Final = 12_000  # a peer with more feeds has forgotten some itself: it publishes to fewer groups at once
 IDLE_FEED_S: Final = 2.0  # a feed without a message for so long may be forgotten: no note about it is on its way
@@ -115,12 +89,15 @@ class Subscriptions:
         links: LinkTable,
         mailboxes: Mailboxes,
         members: LocalMembers,
+        viewers: Viewers,
+        parcels: Parcels,
         tree_position: Callable[[str, int], int | None],
     ) -> None:
         """``tree_position`` returns the next number of a peer's broadcasts, if earlier ones came along a tree."""
         self._runtime = runtime
         self._links = links
         self._members = members
+        self._viewers = viewers
         self._tree_position = tree_position
         self._hears_broadcasts = True  # by subscription; False if they come along trees
         self._newcomers = Newcomers(runtime)
@@ -129,6 +106,7 @@ class Subscriptions:
         self.unreported: dict[TopicFeed, None] = {}  # feeds whose publishers must be sent this node's position
         self._report_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
+        parcels.register(LargeRepair, self._receive_large)
 
     def close(self) -> None:
         self._is_closed = True
@@ -145,23 +123,29 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         return None if peer is None else peer.feeds.get(topic)
 
-    def connect(self, node_id: str, incarnation: int, address: PeerAddress | None) -> None:
-        """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found."""
+    def connect(self, node_id: str, incarnation: int, address: PeerAddress | None, *, keeps_newest: bool) -> None:
+        """Subscribe to an incarnation of a peer; if ``address`` is None, as soon as an address is found.
+
+        ``keeps_newest`` is False for an earlier version, from which viewers get every message, and choose here.
+        """
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation == incarnation:
             peer.move(address)
             return
         self.disconnect(node_id)
         peer = self.peers[node_id] = PeerSubscription(
-            self._runtime, self._links, node_id, incarnation, address, self.receive, self.report_later
+            self._runtime, self._links, node_id, incarnation, address, self.receive, self.report_later, keeps_newest
         )
-        for topic in reversed(self._members.topics):  # groups before the broadcast
+        for topic in (*self._viewers.by_topic, *reversed(self._members.topics)):  # groups before the broadcast
             if topic != BROADCAST_TOPIC or self._hears_broadcasts:
                 self._subscribe(peer, topic)
 
     def _subscribe(self, peer: PeerSubscription, topic: bytes) -> TopicFeed:
+        topic = peer.topic_for(topic)
         is_new = topic not in peer.feeds
         feed = peer.subscribe(topic)
+        if topic[0] == NEWEST and feed.is_confirmed:
+            self._viewers.ask_retained(peer.node_id, topic)
         if is_new and topic[0] == GROUP:
             for agent_id, last in self._members.retained_wanted(topic).items():
                 self.recalls.start(feed, agent_id, last, is_new=True)
@@ -180,6 +164,7 @@ class Subscriptions:
         peer = self.peers.pop(node_id, None)
         if peer is not None:
             peer.close()
+            self._viewers.forget_peer(node_id)
             for feed in peer.feeds.values():
                 self.recalls.end(feed.recalls.values())
                 self.unreported.pop(feed, None)
@@ -190,7 +175,7 @@ class Subscriptions:
         """Subscribe to patterns again: the note may be lost with the old connection, and nothing else repeats it."""
         peer = self.peers.get(node_id)
         for feed in () if peer is None else peer.feeds.values():
-            if feed.topic[0] == PATTERN and feed.is_confirmed:
+            if feed.topic[0] in (PATTERN, NEWEST) and feed.is_confirmed:
                 self._tell(feed, TopicNoteKind.POSITION, feed.subscriber.expected or 0)
 
     def renew(self, node_id: str) -> None:
@@ -198,6 +183,7 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         if peer is not None:
             peer.ask_again()
+        self._viewers.renew(node_id)
 
     def policy_changed(self) -> None:
         """Ask again for the groups that a policy had forbidden: their publishers have ended the subscriptions."""
@@ -258,10 +244,21 @@ class Subscriptions:
         Returns the peers that must learn of it, without those that are away.
         """
         for peer in self.peers.values():
-            for other in list(peer.feeds) if topic[0] == PATTERN else [topic]:
-                if not self._members.is_received(other):
+            its = peer.topic_for(topic)
+            for other in list(peer.feeds) if its[0] == PATTERN else [its]:
+                if not self._is_received(peer, other):
                     self._unsubscribe(peer, other)
         return [node_id for node_id, peer in self.peers.items() if not peer.is_away]
+
+    def _is_received(self, peer: PeerSubscription, topic: bytes) -> bool:
+        if topic[0] == NEWEST:
+            return topic in self._viewers.by_topic
+        if self._members.is_received(topic):
+            return True
+        if peer.keeps_newest:
+            return False
+        is_joined = b"n" + topic[1:] in self._viewers.by_topic
+        return is_joined or (topic[0] == GROUP and bool(self._viewers.of(group_of(topic) or "")))
 
     def _unsubscribe(self, peer: PeerSubscription, topic: bytes) -> None:
         feed = peer.unsubscribe(topic)
@@ -271,8 +268,9 @@ class Subscriptions:
 
     # -- frames and notes ----------------------------------------------------------------------------------------------
 
-    def receive(self, peer: PeerSubscription, data: bytes) -> None:
-        """Process a frame from a peer's publish socket, or one that it sends again."""
+    def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
+        """Process a frame from a peer's publish socket, or from its link. ``body`` is the payload of a large one."""
+        self._runtime.alarms.stir()
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
         if feed is None:
@@ -282,19 +280,38 @@ class Subscriptions:
         except ProtocolViolation as violation:
             self._runtime.refuse(peer.node_id, violation)
             return
-        statistics = self._runtime.statistics
+        statistics, runs, size = self._runtime.statistics, frame.runs, len(data)
         statistics.frames_received += 1
-        statistics.bytes_received += len(data)
+        statistics.bytes_received += size
         if frame.incarnation != peer.incarnation:
             statistics.dropped_stale += 1
             return
-        now = self._runtime.clock()
-        if self._newcomers.postpone(now, feed.origin, frame.runs):
+        now, run = self._runtime.clock(), runs[0]
+        if self._newcomers.postpone(now, feed.origin, runs):
             return  # treat the frame as lost, so that it is sent again
-        count = sum(len(run.payloads) for run in frame.runs)
-        published = PublishedMessages(frame.runs, frame.first, frame.timestamp, len(data), terms_of(frame))
-        self._apply(feed, feed.subscriber.receive(now, frame.first, count, len(data), published))
+        if body is not None:
+            run.payloads[0], size = body, size + len(body)
+        count = len(run.payloads) if len(runs) == 1 else sum(len(run.payloads) for run in runs)
+        published = PublishedMessages(runs, frame.first, frame.timestamp, size, frame.terms, run.priority)
+        subscriber = feed.subscriber
+        if subscriber.take_next(now, frame.first, count, size):
+            self._deliver(feed, published)
+            if not subscriber.is_report_due:
+                self.report_later(feed)
+                return
+        elif run.priority >= HIGH and not feed.recalls:
+            self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, run.after))
+        else:
+            self._apply(feed, subscriber.receive(now, frame.first, count, size, published))
         self._report(feed, now)
+
+    def _receive_large(self, node_id: str, note: LargeRepair, body: bytes | None) -> None:
+        peer = self.peers.get(node_id)
+        if peer is not None and body is not None:
+            if note.head:
+                self.receive(peer, note.head, body)
+            else:
+                self._receive_retained(peer, body)
 
     def receive_repairs(self, node_id: str, repairs: Iterable[bytes]) -> None:
         """Process frames that a peer sends again, to this node alone, and pages of retained messages."""
@@ -334,6 +351,8 @@ class Subscriptions:
             self._apply(feed, feed.subscriber.receive_gone(now, note.position), expected)
         elif note.kind is TopicNoteKind.SUBSCRIBED:
             self._apply(feed, feed.subscriber.receive_subscribed(now, note.position))
+            if note.topic[0] == NEWEST and (feed.was_forbidden or not feed.is_confirmed):
+                self._viewers.ask_retained(node_id, note.topic)
             peer.confirmed(feed)
             feed.was_forbidden &= note.position > (feed.subscriber.expected or 0)  # until its gap is dealt with
             self.recalls.begin(feed)
@@ -352,14 +371,15 @@ class Subscriptions:
             self._runtime.incidents.report(IncidentKind.TOO_MANY_GROUPS, source=peer.node_id, reason=reason)
             return None
         try:
-            is_wanted = self._members.is_received(topic) and (topic != BROADCAST_TOPIC or self._hears_broadcasts)
+            is_wanted = self._is_received(peer, topic) and (topic != BROADCAST_TOPIC or self._hears_broadcasts)
             return self._subscribe(peer, topic) if is_wanted else None
         except UnicodeDecodeError:
             return None
 
     def _forget_idle(self, peer: PeerSubscription) -> None:
         """Forget groups without new messages. The publisher names them again when it publishes to them."""
-        now, joined = self._runtime.clock(), set(self._members.topics)
+        now = self._runtime.clock()
+        joined = {*self._members.topics, *map(peer.topic_for, self._viewers.by_topic)}
         if now < peer.idle_until:
             return
         idle = {
@@ -379,8 +399,9 @@ class Subscriptions:
         for effect in effects:
             if isinstance(effect, Deliver):
                 expected = effect.frame.first + sum(len(run.payloads) for run in effect.frame.runs)
-                held_bytes = self._members.deliver(feed.topic, feed.origin, effect.frame, feed)  # may release others
-                feed.hold(held_bytes)
+                self._deliver(feed, effect.frame)
+            elif isinstance(effect, Overtaken):
+                expected += effect.count
             elif isinstance(effect, Lost):
                 prefix, node_id = feed.origin.id_prefix, feed.node_id
                 where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
@@ -400,6 +421,14 @@ class Subscriptions:
                 expected += effect.count
             else:
                 self._tell(feed, TopicNoteKind.REPAIR if effect.repair else TopicNoteKind.POSITION, effect.position)
+
+    def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
+        if self._viewers.by_topic and not feed.keeps_newest and feed.origin.group is not None:
+            self._viewers.take_frame(feed.origin, feed.incarnation, frame)
+        if held_bytes := self._members.deliver(
+            feed.topic, feed.origin, frame, feed, feed.recalls
+        ):  # may release others
+            feed.hold(held_bytes, self._members.count(feed.topic))
 
     def _recall_missed(self, feed: TopicFeed, missed: range) -> None:
         """Give agents that want retained messages those that were published while the group was forbidden."""
@@ -424,7 +453,11 @@ class Subscriptions:
         unreported, self.unreported = self.unreported, {}
         now = self._runtime.clock()
         for feed in unreported:
-            if self.feed(feed.node_id, feed.topic) is feed:  # otherwise a POSITION would subscribe again
+            if not feed.is_subscribed:
+                continue  # a POSITION would subscribe again
+            if position := feed.subscriber.take_position():
+                self._tell(feed, POSITION, position)
+            else:
                 self._report(feed, now)
 
     def _report(self, feed: TopicFeed, now: float) -> None:
@@ -432,12 +465,10 @@ class Subscriptions:
         if feed.subscriber.next_deadline() is not None:
             self.report_later(feed)
 
-    def tick(self, now: float) -> None:
-        """Find the publish sockets of peers, and repeat unanswered requests."""
-        self.recalls.tick(now)
-        self._members.laggards.tick(now)
-        for peer in self.peers.values():
-            peer.tick(now)
+    def tick(self, now: float) -> float:
+        """Find the publish sockets of peers, and repeat unanswered requests. Returns when to call this again."""
+        due = min(self.recalls.tick(now), self._members.laggards.tick(now))
+        return min([due, *(peer.tick(now) for peer in self.peers.values())])
 
 
 # -- one peer ----------------------------------------------------------------------------------------------------------
@@ -468,10 +499,12 @@ class PeerSubscription:
         address: PeerAddress | None,
         received: Callable[[PeerSubscription, bytes], None],
         report_later: Callable[[TopicFeed], None],
+        keeps_newest: bool,
     ) -> None:
         """``received`` gets each frame. Feeds call ``report_later`` when handlers are done with messages."""
         self.node_id = node_id
         self.incarnation = incarnation
+        self.keeps_newest = keeps_newest
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
@@ -490,6 +523,7 @@ class PeerSubscription:
     def move(self, address: PeerAddress | None) -> None:
         """Use the address of a peer that is back, or has moved. Feeds continue, and what they missed is repaired."""
         self.is_away = False
+        self._runtime.alarms.stir()
         if address is None or address == self.address:
             return
         if self._subscription is not None:
@@ -519,6 +553,10 @@ class PeerSubscription:
         for feed in self.feeds.values():
             feed.answered.set()
 
+    def topic_for(self, topic: bytes) -> bytes:
+        """The topic to subscribe to at this peer. An earlier version has none for the newest messages."""
+        return topic if topic[0] != NEWEST or self.keeps_newest else topic_of(group_of(topic))
+
     def subscribe(self, topic: bytes) -> TopicFeed:
         feed = self.feeds.get(topic)
         if feed is None:
@@ -529,6 +567,7 @@ class PeerSubscription:
                 self._runtime.window_bytes,
                 self._report_later,
                 self._runtime.clock,
+                self.keeps_newest,
             )
             if topic == BROADCAST_TOPIC:
                 self._ask_for_broadcasts()
@@ -538,6 +577,8 @@ class PeerSubscription:
 
     def unsubscribe(self, topic: bytes) -> TopicFeed | None:
         feed = self.feeds.pop(topic, None)
+        if feed is not None:
+            feed.end()
         if feed is not None and self._subscription is not None:
             self._asked.pop(topic, None)
             self._unanswered.pop(topic, None)
@@ -551,21 +592,26 @@ class PeerSubscription:
         self._unanswered.pop(feed.topic, None)
         self._ask_for_broadcasts()
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float) -> float:
         """Look for the peer's address; repeat subscriptions that it has not confirmed, as its answer may be lost."""
         if self.is_away:
-            return
+            return inf
         if self._subscription is None and self.address is not None:
             self._connect()
         if self._subscription is None:
-            self._links.find_address(self.node_id)
-            return
+            due = self._links.find_address(self.node_id)
+            return due if self.address is None else now
         self._ask_for_broadcasts()
+        due = self._groups_first_until if now < self._groups_first_until else inf
         for topic, unanswered in self._unanswered.items():
-            if now >= unanswered.again_at and not self._is_forbidden(topic):
+            if now >= unanswered.again_at:
+                if self._is_forbidden(topic):
+                    continue
                 self._subscription.subscribe(topic)
                 unanswered.wait_s = ASK_AGAIN.longer(unanswered.wait_s)
                 unanswered.again_at = now + unanswered.wait_s
+            due = min(due, unanswered.again_at)
+        return due
 
     def _is_forbidden(self, topic: bytes) -> bool:
         """Whether the peer would refuse the subscription, and write each attempt into its audit log."""
@@ -575,6 +621,7 @@ class PeerSubscription:
     def ask_again(self) -> None:
         """Repeat all subscriptions from the next tick on, until the peer confirms them. That also shows every gap."""
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
+        self._runtime.alarms.stir()
 
     def _ask_for_broadcasts(self) -> None:
         """Subscribe to the broadcast, if the groups are confirmed or ``GROUPS_FIRST_S`` is over."""
@@ -588,11 +635,14 @@ class PeerSubscription:
         if self._subscription is not None:
             self._subscription.subscribe(topic)
             self._asked[topic] = None
+            self._runtime.alarms.stir()
             if not self.feeds[topic].is_confirmed:
                 self._unanswered[topic] = _Unanswered(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
 
     def close(self) -> None:
         self.go_away()
+        for feed in self.feeds.values():
+            feed.end()
         if self._subscription is not None:
             self._subscription.close()
 
@@ -607,6 +657,8 @@ class TopicFeed:
         "answered",
         "incarnation",
         "is_confirmed",
+        "is_subscribed",
+        "keeps_newest",
         "node_id",
         "origin",
         "recalls",
@@ -625,12 +677,15 @@ class TopicFeed:
         window_bytes: int,
         report_later: Callable[[TopicFeed], None],
         clock: Callable[[], float],
+        keeps_newest: bool,
     ) -> None:
+        self.keeps_newest = keeps_newest  # its publisher sends viewers their messages by other means
+        self.is_subscribed = True
         self.node_id = node_id
         self.incarnation = incarnation
         self.topic = topic
         self.subscriber: TopicSubscriber[PublishedMessages] = TopicSubscriber(window_bytes)
-        self.origin = Origin(node_id, f"{node_id}:{incarnation:x}:{topic[:-1].decode()}:", group_of(topic))
+        self.origin = Origin(node_id, id_prefix_of(node_id, incarnation, topic), group_of(topic))
         self.recalls: dict[int, Recall] = {}  # by agent: those that get retained messages first
         self.is_confirmed = False  # the publisher has answered the subscription
         self.answered = asyncio.Event()  # the publisher has answered, or is gone, so that waiting for it is over
@@ -650,15 +705,14 @@ class TopicFeed:
             self._full_since = inf
         self._report_later(self)
 
-    def prepare(self, agents: int) -> dict[int, Recall]:
-        """Note how many agents get the next frame. Returns the recalls that hold it back for some of them."""
-        self.subscriber.handlers = agents or 1
-        return self.recalls
+    def end(self) -> None:
+        self.is_subscribed = False
 
-    def hold(self, size: int) -> None:
-        """Count ``size`` bytes that handlers or queues have not finished with."""
+    def hold(self, size: int, agents: int) -> None:
+        """Count ``size`` bytes that handlers or queues have not finished with. So many ``agents`` get each message."""
+        self.subscriber.handlers = agents or 1
         self.subscriber.held_bytes += size
-        if size and self._full_since == inf and self.subscriber.is_full:
+        if self._full_since == inf and self.subscriber.is_full:
             self._full_since = self._clock()
 
     def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
@@ -691,6 +745,7 @@ class Recalls:
             self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new, missed=missed
         )
         self._open[recall] = None
+        self._runtime.alarms.stir()
         recall.begin()
         self._go_on(recall, self._runtime.clock())
 
@@ -724,10 +779,11 @@ class Recalls:
             self._open.pop(recall, None)
             recall.drop(is_closed=is_closed)
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float) -> float:
         """Repeat requests that were not answered."""
         for recall in list(self._open):
             self._go_on(recall, now)
+        return now if self._open else inf
 
     def _go_on(self, recall: Recall, now: float) -> None:
         recall.ask(now)
@@ -853,254 +909,3 @@ class Recall:
             if is_closed:
                 self._runtime.losses.note_received(LossCause.AGENT_CLOSED, list(batch.messages), self.agent_id)
             batch.creditor.release(batch.left * batch.share)
-
-
-def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[Record]) -> list[Record]:
-    """Decrypt sealed records. Leaves out what this node cannot open, and what the policy wants sealed but is not."""
-    found = []
-    for record in records:
-        purpose = purpose_of_publication(record.from_agent, origin.group)
-        if sealed_purpose(record.payload) == purpose:
-            try:
-                (payload,) = unsealed(runtime, origin.node_id, [record.payload], purpose)
-            except Refused as error:
-                runtime.losses.note(
-                    LossCause.REFUSED,
-                    origin.id_prefix,
-                    record.number,
-                    detail=f"a sealed message cannot be opened: {error}",
-                    from_node=origin.node_id,
-                    from_agent=record.from_agent,
-                )
-                continue
-            found.append(replace(record, payload=payload))
-        elif runtime.access.may_publish_openly(origin.node_id, origin.group):
-            found.append(record)
-    return found
-
-
-def retained_batch(records: Sequence[Record], origin: Origin, creditor: Creditor) -> Batch:
-    share = sum(record.size for record in records) // len(records)
-    return Batch(retained_messages(records, origin), len(records), creditor, None, share, None)
-
-
-UNKNOWN_S: Final = 5.0  # for the record of a publisher's node: heartbeats bring it within three seconds
-
-
-class Newcomers:
-    """Publishers that are not known yet. Their frames count as lost, and are sent again once the record is here."""
-
-    def __init__(self, runtime: NodeRuntime) -> None:
-        self._access, self._wait_s = runtime.access, runtime.patient(UNKNOWN_S)
-        self._until: dict[str, float] = {}  # by node
-
-    def postpone(self, now: float, origin: Origin, runs: Iterable[TopicRun]) -> bool:
-        """Whether to postpone messages, because it is not known yet whether their agents may publish."""
-        node_id, group, may_publish = origin.node_id, origin.group, self._access.may_publish
-        if any(may_publish(node_id, group, run.from_agent) is None for run in runs):
-            return now < self._until.setdefault(node_id, now + self._wait_s)
-        self._until.pop(node_id, None)
-        return False
-
-
-# -- agents of this node -----------------------------------------------------------------------------------------------
-
-
-class LocalMembers:
-    """Which agents of this node are in which groups. All of them receive broadcasts."""
-
-    def __init__(self, runtime: NodeRuntime, mailboxes: dict[int, Mailbox]) -> None:
-        self._runtime = runtime
-        self._mailboxes = mailboxes
-        self._clock = runtime.clock
-        # By topic, those of patterns included: its agents, and how many retained messages each wants first.
-        self._members: dict[bytes, dict[int, int]] = {}
-        self._patterns: PatternIndex[int] = PatternIndex()
-        self._found: dict[bytes, tuple[int, ...]] = {}  # the agents that receive a topic; used where there are patterns
-        self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
-        self.laggards = Laggards(runtime, self.count, self._tell_missed)
-
-    @property
-    def topics(self) -> Sequence[bytes]:
-        """The topics to subscribe to, the broadcast first."""
-        return (BROADCAST_TOPIC, *self._members)
-
-    @property
-    def is_in_groups(self) -> bool:
-        return bool(self._members)
-
-    def is_received(self, topic: bytes) -> bool:
-        """Whether an agent here receives a topic, by its name or by a pattern."""
-        return topic == BROADCAST_TOPIC or topic in self._members or bool(self._patterns and self._members_of(topic))
-
-    def is_received_by(self, agent_id: int, topic: bytes) -> bool:
-        """Whether this agent receives a topic, by its name or by a pattern."""
-        return agent_id in self._members_of(topic)
-
-    def join(self, agent_id: int, group: str, last: int) -> bytes:
-        """Add an agent, which wants ``last`` retained messages first. Returns the group's topic."""
-        topic = topic_of(group)
-        self._members.setdefault(topic, {})[agent_id] = last
-        if topic[0] == PATTERN:
-            self._patterns.add(group, agent_id)
-        self._found.clear()
-        return topic
-
-    def leave(self, agent_id: int, topic: bytes) -> bool:
-        """Remove an agent from a group. Returns whether it was the last one there."""
-        members = self._members.get(topic)
-        if members is None or agent_id not in members:
-            return False
-        del members[agent_id]
-        if topic[0] == PATTERN:
-            self._patterns.discard(group_of(topic) or "", agent_id)
-        self._found.clear()
-        if not members:
-            del self._members[topic]
-        return not members
-
-    def all(self) -> list[tuple[str, int]]:
-        """Each group or pattern, with each agent that has joined it."""
-        return [(group_of(topic) or "", agent_id) for topic, members in self._members.items() for agent_id in members]
-
-    def topics_of(self, agent_id: int) -> list[bytes]:
-        return [topic for topic, members in self._members.items() if agent_id in members]
-
-    def retained_wanted(self, topic: bytes) -> dict[int, int]:
-        """How many retained messages of a topic each agent that receives it wants first.
-
-        An agent that has joined several matching patterns gets the largest number that it has asked for.
-        """
-        group = group_of(topic) or ""
-        wanted = dict(self._members.get(topic, ()))
-        for agent_id in self._members_of(topic):
-            by_pattern = (
-                members[agent_id]
-                for other, members in self._members.items()
-                if other[0] == PATTERN and agent_id in members and matches(group_of(other) or "", group)
-            )
-            wanted[agent_id] = max(wanted.get(agent_id, 0), *by_pattern, 0)
-        return wanted
-
-    def deliver(
-        self, topic: bytes, origin: Origin, frame: PublishedMessages, source: GroupSource, *, is_own: bool = False
-    ) -> int:
-        """Hand a frame to every agent that receives its topic. Returns the bytes that they still hold, in total.
-
-        ``source`` gets those bytes back when the messages have been handled. ``is_own`` says that this node has
-        published the frame: an agent does not receive its own messages.
-        """
-        opened = self._open(origin, frame)
-        if opened is None or (frame.terms is not None and origin.group and frame.terms.message_type < SEALED):
-            return 0  # a message to a group that has terms is durable: it comes from its sender's journal
-        frame = opened
-        mailboxes, first = self._mailboxes, frame.first
-        members, laggards = self._receivers_of(topic), self.laggards
-        share = frame.size // sum(len(run.payloads) for run in frame.runs)
-        recalls = source.prepare(len(members)) if isinstance(source, TopicFeed) else {}
-        held = 0
-        for run in frame.runs:
-            if not is_own and not self._runtime.access.may_publish(origin.node_id, origin.group, run.from_agent):
-                self._refuse(origin, run, first)
-                first += len(run.payloads)
-                continue
-            if trace_of(run) is not None:
-                self._runtime.tracing.follow()
-            for agent_id in members:
-                mailbox = mailboxes.get(agent_id)
-                if mailbox is None or (is_own and agent_id == run.from_agent):
-                    continue
-                claim = laggards.claim(agent_id, source, topic)
-                if claim is None:
-                    laggards.skip(agent_id, origin, first, len(run.payloads))
-                    continue
-                messages = published_messages(run, first, frame.timestamp, origin)
-                is_recalling = recalls and agent_id in recalls
-                creditor = FREE if mailbox.drops and not is_recalling else claim
-                batch = Batch(messages, len(run.payloads), creditor, None, share, None)
-                if frame.terms is not None:
-                    self._apply_terms(batch, frame.terms)
-                if count := recalls[agent_id].take_live(batch, first) if is_recalling else mailbox.deliver(batch):
-                    held += laggards.hold(claim, share * count)
-            first += len(run.payloads)
-        return held
-
-    def _open(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
-        """The frame, with a sealed message decrypted; None if it cannot be opened, or had to be sealed and is not."""
-        if frame.terms is None or frame.terms.message_type < SEALED:
-            if self._runtime.access.may_publish_openly(origin.node_id, origin.group):
-                return frame
-            first = frame.first
-            for run in frame.runs:
-                self._refuse(origin, run, first, "the policy requires it to be sealed")
-                first += len(run.payloads)
-            return None
-        (run,) = frame.runs
-        purpose = purpose_of_publication(run.from_agent, origin.group)
-        try:
-            payloads = unsealed(self._runtime, origin.node_id, run.payloads, purpose)
-        except Refused as error:
-            self._refuse(origin, run, frame.first, f"a sealed message cannot be opened: {error}")
-            return None
-        return replace(frame, runs=[TracedTopicRun(run.from_agent, payloads, trace=trace_of(run))])
-
-    def _refuse(
-        self, origin: Origin, run: TopicRun, first: int, detail: str = "its agent may not publish there"
-    ) -> None:
-        self._runtime.losses.note(
-            LossCause.REFUSED,
-            origin.id_prefix,
-            first,
-            len(run.payloads),
-            detail=detail,
-            from_node=origin.node_id,
-            from_agent=run.from_agent,
-        )
-
-    def _apply_terms(self, batch: Batch, terms: BroadcastTerms) -> None:
-        batch.messages = messages_with_terms(batch.messages, terms)
-        batch.priority = terms.priority
-        if terms.ttl_ms:
-            batch.deadline = self._clock() + terms.ttl_ms / 1000
-
-    def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
-        """Set the callback for messages that an agent will never get, or None."""
-        if callback is None:
-            self._on_missed.pop(agent_id, None)
-        else:
-            self._on_missed[agent_id] = callback
-
-    def report_missed(self, topic: bytes, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
-        """Call the ``on_missed`` callbacks of the agents that receive the topic, for messages that will not arrive."""
-        for agent_id in self._receivers_of(topic):
-            self._tell_missed(agent_id, origin, first, count, was_forbidden)
-
-    def _tell_missed(self, agent_id: int, origin: Origin, first: int, count: int, was_forbidden: bool = False) -> None:
-        callback = self._on_missed.get(agent_id)
-        try:
-            if callback is not None:
-                first_id = f"{origin.id_prefix}{first:x}"
-                callback(MissedMessages(origin.node_id, origin.group, count, first_id, was_forbidden))
-        except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
-            logger.exception("the on_missed callback of agent %d raised", agent_id)
-
-    def count(self, topic: bytes) -> int:
-        """How many agents here receive a topic."""
-        return len(self._mailboxes if topic == BROADCAST_TOPIC else self._members_of(topic))
-
-    def _receivers_of(self, topic: bytes) -> Sequence[int]:
-        return list(self._mailboxes) if topic == BROADCAST_TOPIC else self._members_of(topic)
-
-    def _members_of(self, topic: bytes) -> Sequence[int]:
-        """The agents that receive a topic, each once."""
-        if not self._patterns:
-            return tuple(self._members.get(topic, ()))
-        found = self._found.get(topic)
-        if found is None:
-            if len(self._found) >= MAX_TOPICS_PER_PEER:
-                self._found.clear()
-            members = dict.fromkeys(self._members.get(topic, ()))
-            if topic[0] != PATTERN:
-                members |= dict.fromkeys(self._patterns.match(group_of(topic) or ""))
-            found = self._found[topic] = tuple(members)
-        return found

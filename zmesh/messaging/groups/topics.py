@@ -1,0 +1,609 @@
+"""A group, or the broadcast, as this node publishes it: from a numbered message to a frame, and the frame's way.
+
+``PublishedTopic.append`` numbers a message. Once in each turn of the event loop ``TopicFlusher`` has every topic with
+new messages send them as one frame. A frame takes the publish socket, which copies it to all subscribers. It takes
+their links instead if it is too large for that socket, or if frames of many topics can share them. An urgent frame
+takes both ways, since either may be full of pictures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable
+from itertools import repeat
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.core.broadcast import (
+    LargeFrame,
+    PastTopic,
+    PatternIndex,
+    PublisherEffect,
+    PublisherNote,
+    Record,
+    RecordPage,
+    RetainedRecords,
+    SendRepair,
+    SubscriberLagging,
+    TellSubscriber,
+    TopicPublisher,
+    matches,
+)
+from zmesh.core.life import LossCause
+from zmesh.errors import NetworkError, UsageError
+from zmesh.incidents import IncidentKind
+from zmesh.interfaces import Outlet
+from zmesh.messaging.delivery_status import Receipt
+from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.laggards import Claim
+from zmesh.messaging.groups.members import (
+    BROADCAST_TOPIC,
+    HIGH,
+    NORMAL,
+    LocalMembers,
+    PublishedMessages,
+    group_of,
+    id_prefix_of,
+    opened_records,
+    retained_batch,
+)
+from zmesh.messaging.groups.newest import NewestSubscribers
+from zmesh.messaging.groups.parcels import LargeMessages, Parcels
+from zmesh.messaging.link import LinkTable
+from zmesh.messaging.mailbox import Mailboxes, NoCredit
+from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.model import MessageType
+from zmesh.wire.data import (
+    SEALED,
+    BroadcastTerms,
+    RankedTopicRun,
+    RetainedPage,
+    RetainedRecord,
+    TopicFrame,
+    TopicFrameWithTerms,
+    TopicNote,
+    TopicNoteKind,
+    TopicRun,
+    TracedTopicRun,
+    TraceHeaders,
+    encode,
+    encode_retained,
+)
+from zmesh.wire.limits import (
+    ATTACHMENT_BYTES,
+    FRAME_BYTES,
+    INLINE_BYTES,
+    LAST_CHUNK_BYTES,
+    RECORD_OVERHEAD_BYTES,
+    WIRE_VERSION,
+)
+
+logger = logging.getLogger("zmesh.publish")
+
+MAX_PATTERNS_PER_NODE: Final = 1_000  # each is matched with every new name, and a peer chooses how many there are
+MANY_TOPICS: Final = (
+    8  # with frames in one turn of the loop: then a packet for each costs more than copying them into one
+)
+URGENT_FRAME_BYTES: Final = 1024  # the least that a frame counts in the reserve of urgent ones, so that they are few
+
+
+class TopicFlusher:
+    """Flushes all topics that have new messages, once in each turn of the loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._call_soon = loop.call_soon
+        self._due: dict[PublishedTopic, None] = {}
+
+    def add(self, topic: PublishedTopic) -> None:
+        if not self._due:
+            self._call_soon(self._flush)
+        self._due[topic] = None
+
+    def _flush(self) -> None:
+        due, self._due = self._due, {}
+        is_among_many = len(due) >= MANY_TOPICS
+        for topic in due:
+            topic.end_turn(is_among_many)
+
+
+class TopicParts(Struct, frozen=True):
+    """The parts of a node that all its topics use."""
+
+    runtime: NodeRuntime
+    links: LinkTable
+    mailboxes: Mailboxes
+    outlet: Outlet
+    members: LocalMembers
+    patterns: PatternSubscribers
+    parcels: Parcels
+    large: LargeMessages
+    newest: NewestSubscribers
+    flusher: TopicFlusher
+    behind: dict[PublishedTopic, None]  # the topics of which some subscriber may lack messages
+    away: Collection[str]  # the peers that are dead or have left
+
+
+class PublishedTopic(SendQueue):
+    """A group, or the broadcast, as this node publishes it. Numbers its messages, and sends them in batches.
+
+    Publishing waits when the slowest subscriber, or the slowest agent here, is a window behind.
+    """
+
+    __slots__ = (
+        "_held_here_bytes",
+        "_last_urgent",
+        "_next",
+        "_overdrawn_bytes",
+        "_parts",
+        "_priority",
+        "_receipts",
+        "_runs",
+        "_runtime",
+        "_terms",
+        "_undelivered",
+        "machine",
+        "origin",
+        "payloads",
+        "receipt_prefix",
+        "retained",
+        "sender",
+        "topic",
+    )
+
+    def __init__(self, topic: bytes, parts: TopicParts, past: PastTopic = PastTopic()) -> None:  # noqa: B008  # frozen
+        runtime = parts.runtime
+        super().__init__(runtime.window_bytes)
+        self.topic = topic
+        self.machine = TopicPublisher(runtime.window_bytes, past, runtime.least_wait_s, parts.away)
+        self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
+        self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
+        self.retained: RetainedRecords | None = None  # for agents that join late
+        self.sender = -1  # the agent of the last run, if plain messages can be added to its ``payloads``
+        self.payloads: list[bytes] = []
+        self._runtime = runtime
+        self._parts = parts
+        self._runs: list[TopicRun] = []  # of the next frame
+        self._priority = NORMAL  # of its messages
+        self._terms: BroadcastTerms | None = None  # of its only message
+        self._last_urgent = (0, 0)  # the numbers of the last frames that were at least HIGH, and CRITICAL
+        self._overdrawn_bytes = 0  # by urgent frames, since there was no credit
+        self._next = past.next_record  # the number of the next message
+        self._undelivered: list[PublishedMessages] = []  # sent, and not handed to this node's own agents yet
+        self._held_here_bytes = 0
+        self._receipts = AckWaiters(runtime.loop)
+
+    def append_plain(self, from_agent: int, payload: bytes) -> Receipt:
+        """``append`` for a small message without a key, of normal priority. This is the hot path."""
+        if self.sender != from_agent:
+            return Receipt(self, self.append(from_agent, payload))
+        self.payloads.append(payload)
+        self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
+        number = self._next
+        self._next = number + 1
+        return Receipt(self, number)
+
+    def end_plain(self) -> None:
+        """Keep the next message off the hot path."""
+        self.sender = -1
+
+    def append(self, from_agent: int, payload: bytes, key: str = "", priority: int = NORMAL) -> int:
+        """Number a message and add it to the next frame. Returns the number."""
+        if priority != self._priority or len(payload) > ATTACHMENT_BYTES:
+            self.flush()
+            self._priority = priority
+        runs = self._runs
+        if not runs or (run := runs[-1]).from_agent != from_agent or (run.keys is None) is bool(key):
+            run = self._open_run(from_agent, key, None)
+        run.payloads.append(payload)
+        if run.keys is not None:
+            run.keys.append(key)
+        number = self._next
+        self._next = number + 1
+        self.budget = budget = self.budget - len(payload) - RECORD_OVERHEAD_BYTES - len(key)
+        if self._base - budget > FRAME_BYTES:
+            self.flush()
+        return number
+
+    def _open_run(self, from_agent: int, key: str, trace: TraceHeaders | None) -> TopicRun:
+        keys: list[str] | None = [] if key else None
+        payloads: list[bytes] = []
+        self.payloads, self.sender = payloads, -1
+        run: TopicRun
+        if self._priority != NORMAL:
+            after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
+            run = RankedTopicRun(from_agent, payloads, keys, trace, self._priority, after)
+        elif trace is not None:
+            run = TracedTopicRun(from_agent, payloads, keys, trace)
+        else:
+            run, self.sender = TopicRun(from_agent, payloads, keys), -1 if key else from_agent
+        if not self._runs:
+            self._parts.flusher.add(self)
+        self._runs.append(run)
+        return run
+
+    def send_alone(
+        self,
+        from_agent: int,
+        payload: bytes,
+        key: str = "",
+        terms: BroadcastTerms | None = None,
+        trace: TraceHeaders | None = None,
+        priority: int = NORMAL,
+    ) -> int:
+        """Number a message and send it in a frame of its own, with its terms and its trace. Returns the number."""
+        self.flush()
+        self._terms, self._priority = terms, priority
+        run = self._open_run(from_agent, key, trace)
+        run.payloads.append(payload)
+        if run.keys is not None:
+            run.keys.append(key)
+        self._next += 1
+        self.flush()
+        self._terms = None
+        return self._next - 1
+
+    def readers(self) -> list[str]:
+        """The nodes with agents in the group, as far as this node knows, and this node itself."""
+        group, parts = self.origin.group or "", self._parts
+        names = [*self.machine.subscribers, *parts.patterns.matching(group), *parts.newest.nodes_of(group)]
+        return list(dict.fromkeys([self._runtime.node_id, *names]))
+
+    def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int) -> int:
+        """Number a sealed message and send it alone, with terms that mark it as sealed. Returns the number."""
+        message_id = f"{self.receipt_prefix}{self._next:x}"
+        terms = BroadcastTerms(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
+        return self.send_alone(from_agent, sealed, "", terms, trace, priority)
+
+    def end_turn(self, is_among_many: bool) -> None:
+        """Send what was appended in this turn of the loop, and hand the turn's frames to the agents of this node."""
+        members = self._parts.members
+        if (frame := self._send(is_among_many)) is not None:
+            if not self._undelivered and not members.count(self.topic):
+                self._refill()
+                return
+            self._keep_here(frame)
+        undelivered, self._undelivered = self._undelivered, []
+        for frame in undelivered:
+            self.release(frame.size - members.deliver(self.topic, self.origin, frame, self, is_own=True))
+
+    def flush(self) -> None:
+        """Send everything appended so far as one frame."""
+        if (frame := self._send(False)) is not None:
+            self._keep_here(frame)  # even without agents here: then a publisher lets the loop run after each window
+
+    def _keep_here(self, frame: PublishedMessages) -> None:
+        self._undelivered.append(frame)
+        self._held_here_bytes += frame.size
+        self._refill()
+
+    def _refill(self) -> None:
+        self.refill(self._credit)
+        if self._receipts.waiting or self._waiters:
+            self.update_room()
+
+    def _send(self, is_among_many: bool) -> PublishedMessages | None:
+        runs, machine, parts, runtime = self._runs, self.machine, self._parts, self._runtime
+        if not runs or self.closed is not None:
+            return None
+        self._runs, self.sender = [], -1
+        first, group, statistics = machine.next_record, self.origin.group, runtime.statistics
+        count = self._next - first
+        frame = PublishedMessages(runs, first, runtime.wall_ns() // 1_000_000, 0, self._terms, self._priority)
+        data = self._encode(frame, runs)
+        frame.size = size = len(data)
+        if group is not None:
+            self._tell_others(group, frame)
+        if frame.priority >= HIGH:
+            self._last_urgent = first, first if frame.priority > HIGH else self._last_urgent[1]
+            self._overdrawn_bytes += max(size, URGENT_FRAME_BYTES)
+        statistics.messages_published += count
+        direct = machine.published(runtime.clock(), count, data)
+        parts.behind[self] = None
+        runtime.alarms.stir()
+        if isinstance(data, LargeFrame):
+            self._send_large(data)
+            return frame
+        if not (is_among_many and size <= INLINE_BYTES and self._share_links(data)):
+            parts.outlet.publish(data)  # never waits; a subscriber that lags too far behind misses it
+            statistics.frames_sent += 1
+            if frame.priority >= HIGH and size <= INLINE_BYTES:
+                direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
+            self.tell_subscribers(direct)
+        statistics.bytes_sent += size
+        if group is None:
+            self._push(count, data)
+        return frame
+
+    def _tell_others(self, group: str, frame: PublishedMessages) -> None:
+        """Show a group's frame to subscribers by pattern, to the retention, and to viewers."""
+        parts = self._parts
+        if not self.machine.was_published_to:
+            for node_id in parts.patterns.matching(group):
+                self.enlist(node_id)
+        if self.retained is not None:
+            self._retain(self.retained, frame.runs, frame.first, frame.timestamp)
+        if parts.newest.lanes and not frame.is_durable:
+            parts.newest.offer(group, self.receipt_prefix, frame)
+
+    def _encode(self, frame: PublishedMessages, runs: list[TopicRun]) -> bytes | LargeFrame:
+        body = runs[0].payloads[0]
+        if is_large := len(body) > ATTACHMENT_BYTES:
+            runs = [replace(runs[0], payloads=[b""])]
+        if frame.terms is None:
+            encoded = encode(TopicFrame(WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, runs))
+        else:
+            fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp
+            encoded = encode(TopicFrameWithTerms(*fields, runs, frame.terms))
+        return LargeFrame(frame.first, frame.priority, self.topic + encoded, body) if is_large else self.topic + encoded
+
+    def _share_links(self, data: bytes) -> bool:
+        """Add a frame to those that the subscribers' links send next. Returns False, and does nothing, if one cannot.
+
+        Only the publish socket limits what waits for a subscriber that is no longer waited for.
+        """
+        links, by_node = [], self._parts.links.by_node
+        for node_id, subscriber in self.machine.subscribers.items():
+            link = by_node.get(node_id)
+            if link is None or subscriber.lagging or not link.is_reachable:
+                return False
+            links.append(link)
+        for link in links:
+            link.add_repair(data)
+        return True
+
+    def _send_large(self, frame: LargeFrame) -> None:
+        parcels, size = self._parts.parcels, len(frame.body)
+        for node_id, subscriber in self.machine.subscribers.items():
+            if parcels.is_too_large(node_id, size):
+                parcels.report_too_large(node_id, self.receipt_prefix, frame.first, size)
+                self.skip_too_large(node_id, subscriber.position)
+            elif not subscriber.lagging:
+                self._parts.large.send(node_id, self.topic, frame)
+
+    def skip_too_large(self, node_id: str, position: int) -> None:
+        """If a subscriber's next message is too large for it, tell it to count that as lost, and to go on."""
+        parcels = self._parts.parcels
+        if parcels.is_too_large(node_id, self._runtime.max_message_bytes):
+            frame = self.machine.large_at(position)
+            if frame is not None and parcels.is_too_large(node_id, len(frame.body)):
+                self.tell_subscribers([TellSubscriber(node_id, PublisherNote.GONE, position + 1)])
+
+    def _push(self, count: int, data: bytes) -> None:
+        """Send a frame by other means than the publish socket, if the topic has any."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this topic could be forgotten, and created again with the same numbers, without any effect."""
+        is_busy = self._runs or self._undelivered or self._held_here_bytes or self._receipts.waiting
+        is_wanted = self.waiting_senders or (self.retained is not None and len(self.retained))
+        return not is_busy and not is_wanted and self.machine.is_settled
+
+    # -- subscribers ---------------------------------------------------------------------------------------------------
+
+    def matches(self, pattern: str) -> bool:
+        """Whether this is a group that ``pattern`` matches. No pattern matches the broadcast."""
+        return self.origin.group is not None and matches(pattern, self.origin.group)
+
+    def enlist(self, node_id: str) -> None:
+        """Make a subscriber of a node whose pattern matches this topic, and tell it that the topic exists."""
+        self.tell_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
+
+    def tell_subscribers(self, effects: Iterable[PublisherEffect]) -> None:
+        """Send notes and repairs to subscribers."""
+        if self not in self._parts.behind:
+            self._parts.behind[self] = None
+            self._runtime.alarms.stir()
+        for effect in effects:
+            link = self._parts.links.link_to_node(effect.node_id)
+            if isinstance(effect, SubscriberLagging):
+                self._runtime.losses.note(
+                    LossCause.LAGGING_SUBSCRIBER,
+                    self.receipt_prefix,
+                    self.machine.acked,
+                    detail="its publisher no longer waits for the node, which counts what it misses",
+                    to_node=effect.node_id,
+                )
+                logger.warning(
+                    "node %s lags behind in %r: publishing continues without waiting", effect.node_id, self.topic
+                )
+                if effect.node_id not in self._parts.away:
+                    reason = "it is too slow for what is published here; publishing continues without waiting"
+                    self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
+                self.update_room()
+            elif isinstance(effect, TellSubscriber):
+                kind = TopicNoteKind[effect.note.name]
+                link.add_note(TopicNote(kind, self.topic, self._runtime.incarnation, effect.position))
+            elif isinstance(effect, SendRepair):
+                for frame in effect.frames:
+                    if isinstance(frame, LargeFrame):
+                        self._parts.large.send(effect.node_id, self.topic, frame)
+                    else:
+                        link.add_repair(frame)
+
+    def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
+        """The repairs for a subscriber that lacks everything from ``position`` on."""
+        return self.machine.receive_repair_request(now, node_id, position)
+
+    # -- retained messages ---------------------------------------------------------------------------------------------
+
+    def _retain(self, retained: RetainedRecords, runs: Iterable[TopicRun], first: int, timestamp: int) -> None:
+        evicted = retained.evicted
+        for run in runs:
+            for payload, key in zip(run.payloads, run.keys or repeat(""), strict=False):
+                retained.add(Record(first, timestamp, run.from_agent, key, payload))
+                first += 1
+        self._runtime.statistics.retained_evicted += retained.evicted - evicted
+
+    def send_retained(self, node_id: str, note: TopicNote) -> None:
+        """Answer RECALL or RECALL_MORE; with a page without records if nothing is retained."""
+        end, retained = self.machine.next_record, self.retained
+        last = note.position if note.kind is TopicNoteKind.RECALL else 0
+        page = RecordPage(end if last else min(note.position, end), end, ())
+        if retained is not None:
+            page = retained.page_of_last(last, end) if last else retained.page_from(note.position, end)
+        records = [RetainedRecord(r.number, r.timestamp, r.from_agent, r.key, r.payload) for r in page.records]
+        answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
+        data, parts = encode_retained(self.topic, answer), self._parts
+        if len(data) <= LAST_CHUNK_BYTES:
+            parts.links.link_to_node(node_id).add_repair(data)
+        elif not parts.parcels.is_too_large(node_id, len(data)):  # a large record has a page of its own
+            parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
+        else:
+            parts.parcels.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
+            parts.links.link_to_node(node_id).add_repair(encode_retained(self.topic, replace(answer, records=[])))
+
+    def deliver_retained(self, agent_id: int, last: int) -> None:
+        """Give an agent of this node the last retained messages, except its own and those that it gets live."""
+        mailbox, retained = self._parts.mailboxes.get(agent_id), self.retained
+        if mailbox is None or retained is None or not last:
+            return
+        end = self._undelivered[0].first if self._undelivered else self.machine.next_record
+        wanted = [r for r in retained.last_records(last) if r.number < end and r.from_agent != agent_id]
+        wanted = opened_records(self._runtime, self.origin, wanted)
+        if wanted:
+            origin = Origin(self.origin.node_id, self.origin.id_prefix, self.origin.group, is_retained=True)
+            mailbox.deliver(retained_batch(wanted, origin, NoCredit()))
+
+    # -- backpressure and receipts -------------------------------------------------------------------------------------
+
+    def release(self, size: int) -> None:
+        """Take back ``size`` bytes that agents of this node have finished with."""
+        self._held_here_bytes -= size
+        self.update_room()
+
+    @property
+    def serves_other_nodes(self) -> bool:
+        return self.machine.has_subscribers
+
+    def is_held_up(self, claim: Claim, now: float, wait_s: float) -> bool:
+        """Whether agents here hold all credit, and this one has finished nothing for ``wait_s``."""
+        return self._held_here_bytes >= self._runtime.window_bytes and now - claim.holder.progress_at >= wait_s
+
+    def update_room(self) -> None:
+        """Wake waiting senders and receipts, because subscribers or agents have made progress."""
+        if self.closed is not None:
+            return
+        if self._receipts.waiting:
+            self._receipts.acknowledge(self.acked)
+        self.update_credit(self._credit)
+
+    @property
+    def _credit(self) -> int:
+        """Below zero only by urgent frames: a large message must not use up their reserve."""
+        room, room_here = self.machine.room_bytes, self._runtime.window_bytes - self._held_here_bytes
+        if room <= 0 or room_here <= 0:
+            return -self._overdrawn_bytes
+        self._overdrawn_bytes = 0
+        return room if room < room_here else room_here
+
+    def credit_wanted(self) -> None:
+        """Do nothing: subscribers report their positions unasked, and the machine's timer reminds them."""
+
+    @property
+    def acked(self) -> int:
+        """Every subscriber that is still waited for has all messages below this number."""
+        return self.machine.acked
+
+    def is_acknowledged(self, number: int) -> bool:
+        return number < self.machine.next_record and number < self.acked
+
+    async def acknowledged(self, number: int) -> None:
+        """Wait until every subscriber that is still waited for has the message."""
+        if self.is_acknowledged(number):
+            return
+        self.check_open()
+        await self._receipts.wait(number)
+
+    def is_sent(self, number: int) -> bool:
+        return number < self.machine.next_record
+
+    async def sent(self, number: int) -> None:
+        """Publish the message now, if that has not happened yet."""
+        if not self.is_sent(number):
+            self.check_open()
+            self.flush()
+
+    async def handled(self, number: int) -> None:
+        """Raises ``UsageError``, because subscribers do not report what they have handled."""
+        raise UsageError("subscribers do not report when they have handled a published message: await delivered()")
+
+    def cause_of(self, number: int) -> str:
+        """The cause if the message has failed, else ""."""
+        return LossCause.PEER_LOST if self.closed is not None and not self.is_acknowledged(number) else ""
+
+    def close(self, error: NetworkError) -> None:
+        super().close(error)
+        self._receipts.fail(error)
+
+
+class BroadcastTopic(PublishedTopic):
+    """The broadcast. In a wide mesh it also travels along trees, under the same numbers."""
+
+    __slots__ = ("_trees",)
+
+    def __init__(self, parts: TopicParts, trees: BroadcastTrees) -> None:
+        super().__init__(BROADCAST_TOPIC, parts)
+        self._trees = trees
+
+    @property
+    def serves_other_nodes(self) -> bool:
+        return self.machine.has_subscribers or self._trees.is_on
+
+    def _push(self, count: int, data: bytes) -> None:
+        self._trees.publish(count, data)
+
+    @property
+    def acked(self) -> int:
+        """The subscribers, and the neighbours in the trees, have everything below this number."""
+        return min(self.machine.acked, self._trees.delivered)
+
+    def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
+        """To a node that got broadcasts along trees so far, send again the frames that are held for the trees."""
+        effects = super().repair(now, node_id, position)
+        held = self._trees.held_from(position)
+        return effects if held is None else (SendRepair(node_id, tuple(held)),)
+
+    @property
+    def _credit(self) -> int:
+        return min(super()._credit, self._runtime.window_bytes - self._trees.waiting_bytes)
+
+
+class PatternSubscribers:
+    """The patterns that peers have subscribed to."""
+
+    def __init__(self) -> None:
+        self._index: PatternIndex[str] = PatternIndex()
+        self._patterns: dict[str, dict[str, None]] = {}  # by node
+
+    def add(self, node_id: str, pattern: str) -> bool:
+        """Returns False if the node has too many patterns."""
+        patterns = self._patterns.setdefault(node_id, {})
+        if pattern not in patterns and len(patterns) >= MAX_PATTERNS_PER_NODE:
+            return False
+        patterns[pattern] = None
+        self._index.add(pattern, node_id)
+        return True
+
+    def discard(self, node_id: str, pattern: str) -> None:
+        patterns = self._patterns.get(node_id, {})
+        if pattern in patterns:
+            del patterns[pattern]
+            self._index.discard(pattern, node_id)
+
+    def forget(self, node_id: str) -> None:
+        for pattern in self._patterns.pop(node_id, {}):
+            self._index.discard(pattern, node_id)
+
+    def all(self) -> list[tuple[str, str]]:
+        """Each node with each of its patterns."""
+        return [(node_id, pattern) for node_id, patterns in self._patterns.items() for pattern in patterns]
+
+    def matching(self, group: str) -> list[str]:
+        return self._index.match(group) if self._index else []
+
+    def of(self, node_id: str) -> list[str]:
+        return list(self._patterns.get(node_id, ()))
