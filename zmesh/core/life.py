@@ -247,7 +247,7 @@ class LossLedger:
         """The recorded losses, oldest first; of superseded messages, only the latest."""
         superseded = [entry.loss for entry in islice(reversed(self._superseded), MAX_SUPERSEDED_LISTED)]
         when = attrgetter("when_ms")
-        return list(merge((entry.loss for entry in self._entries), sorted(superseded[::-1], key=when), key=when))
+        return list(merge((entry.loss for entry in self._entries), sorted(superseded, key=when), key=when))
 
     def find(self, prefix: str, number: int, given_id: str = "", *, is_published: bool = False) -> Loss | None:
         """Find a message's loss by its session and number, or by the id its user gave it. None if none is recorded."""

@@ -275,52 +275,69 @@ class Agent:
         await self._messenger.reply(self, message, payload)
 
     async def publish(
-        self, group: str, payload: bytes, *, key: str = "", sealed: bool = False, durable: bool = False
+        self,
+        group: str,
+        payload: bytes,
+        *,
+        key: str = "",
+        priority: MessagePriority = _NORMAL,
+        sealed: bool = False,
+        durable: bool = False,
     ) -> Receipt:
         """Send to every other agent that has joined ``group``, by its name or by a pattern, on any node.
 
         ``key`` names the subject of the message: publishers can retain the last messages of each key
-        (``AgentNetwork.retain``).
+        (``AgentNetwork.retain``). A message of higher ``priority`` overtakes those that wait, here and in mailboxes.
+        HIGH and CRITICAL ones also pass messages on their way, and need not wait for a slow member.
 
         A ``sealed`` message is encrypted, with a new key each time, for the nodes that have agents in the group now.
         Nodes that have left cannot read it, nor can nodes that join later and get it as a retained message. It has no
-        ``key``. Raises ``UsageError`` for a pattern, ``MessageTooLarge`` above 1 MiB.
+        ``key``. Raises ``UsageError`` for a pattern, ``MessageTooLarge`` above ``max_message_bytes``.
 
         With ``durable``, this machine's disk has a copy for each member, and one for each queue, when this returns.
         Each copy is delivered like a message sent with ``send(..., durable=True)``. Absent members get theirs too, if
         they were in the group when this node last had news of it, and have not left since. ``Receipt.handled`` waits
         for all of them. If the message is sealed too, absent members get a copy only while this node still lists
-        theirs. Raises ``JournalError`` as well, and ``UnknownAgent`` if the message has no receiver.
+        theirs. A durable message has up to 1 MiB. Raises ``JournalError`` as well, and ``UnknownAgent`` if the message
+        has no receiver.
         """
-        self._messenger.check_open(self)
+        if get_ident() != self._thread_ident or self._mailbox.closed:
+            self._messenger.check_open(self)
         if type(group) is not str:  # None would be the broadcast
             checked_group_name(group)
+        agent_id, groups, tracing = self.agent_id, self._groups, self._tracing
+        if priority is not _NORMAL:
+            check_terms(agent_id, _COMMAND, priority, 0)
+        elif not (key or sealed or durable or (tracing.is_on and tracing.applies())):
+            return groups.publish_at_once(agent_id, group, payload) or await groups.publish(agent_id, group, payload)
         if (sealed or durable) and key:
             raise UsageError(
                 "leave key out: a durable message has none, and a sealed one would show it to every node that keeps it"
             )
-        agent_id, groups = self.agent_id, self._groups
-        if not (sealed or durable or self._tracing.has_spans):
-            return await groups.publish(agent_id, group, payload, key)
-        publish: Callable[..., Awaitable[Receipt]] = (
-            groups.publish_sealed if sealed else partial(groups.publish, key=key)
-        )
+        if not (sealed or durable or tracing.has_spans):
+            return await groups.publish(agent_id, group, payload, key, None, priority)
+        publish: Callable[..., Awaitable[Receipt]] = partial(groups.publish, key=key, priority=priority)
         if durable:
-            publish = partial(self._messenger.recipients.publish, is_sealed=sealed)
+            publish = partial(self._messenger.recipients.publish, is_sealed=sealed, priority=priority)
+        elif sealed:
+            publish = partial(groups.publish_sealed, priority=priority)
         if self._tracing.has_spans:
             return await self._tracing.send("publish", group, agent_id, payload, publish, agent_id, group, payload)
         return await publish(agent_id, group, payload)
 
     async def broadcast(self, payload: bytes) -> Receipt:
-        """Send to every other agent of the mesh."""
-        self._messenger.check_open(self)
-        agent_id, publish = self.agent_id, self._groups.publish
-        if self._tracing.has_spans:
-            return await self._tracing.send("publish", None, agent_id, payload, publish, agent_id, None, payload)
-        return await publish(agent_id, None, payload)
+        """Send to every other agent of the mesh. Raises ``MessageTooLarge`` above 1 MiB."""
+        if get_ident() != self._thread_ident or self._mailbox.closed:
+            self._messenger.check_open(self)
+        agent_id, groups, tracing = self.agent_id, self._groups, self._tracing
+        if not (tracing.is_on and tracing.applies()):
+            return groups.publish_at_once(agent_id, None, payload) or await groups.publish(agent_id, None, payload)
+        if tracing.has_spans:
+            return await tracing.send("publish", None, agent_id, payload, groups.publish, agent_id, None, payload)
+        return await groups.publish(agent_id, None, payload)
 
     async def join_group(
-        self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None
+        self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
     ) -> None:
         """Receive what is published to ``group``. Returns when every node known now sends the group's messages here.
 
@@ -332,11 +349,14 @@ class Agent:
         follow without a gap, and none is delivered twice. If the agent joins again, by this or another name that
         includes the group, it gets the retained messages again. Raises ``UsageError``.
 
+        With ``newest``, the agent gets one message at a time: when it is ready, the newest of a name, publishing agent,
+        key and priority. No publisher waits for it. Older messages are dropped, and counted as ``lost_superseded``.
+
         Exactly one member of each ``queue`` gets each message. Publishers learn of a new member with the next
-        heartbeats. An agent is in a group once: either plainly or in one queue. Queues get no retained messages.
+        heartbeats. Queues get no retained messages. An agent is in a group in one way, the one it has chosen last.
         """
         self._messenger.check_open(self)
-        await self._groups.join(self, group, checked_last(last, last_values), queue)
+        await self._groups.join(self, group, checked_last(last, last_values), queue, is_newest=newest)
         await self._messenger.recipients.tell(self, group, queue, is_there=True)
 
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:

@@ -27,7 +27,7 @@ from zmesh.messaging.durable.outbox import AnyOf, GroupQueue, text_of
 from zmesh.messaging.groups.publishing import GROUP_TIMEOUT_S, Groups, check_sealable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import Router
-from zmesh.model import MessageState
+from zmesh.model import MessagePriority, MessageState
 from zmesh.registry.registry import Registry
 from zmesh.security.access import NOBODY
 from zmesh.security.policy.rules import Act
@@ -154,12 +154,22 @@ class Recipients:
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 
-    async def publish(self, from_agent: int, group: str, payload: bytes, *, is_sealed: bool = False) -> Receipt:
+    async def publish(
+        self,
+        from_agent: int,
+        group: str,
+        payload: bytes,
+        *,
+        is_sealed: bool = False,
+        priority: int = MessagePriority.NORMAL,
+    ) -> Receipt:
         """Store a copy for each member of a group, and one for each of its queues.
 
         Raises ``JournalError``, ``UnknownAgent``, ``UsageError``.
         """
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit of a durable message")
+        if priority != MessagePriority.NORMAL:
+            raise UsageError("leave priority out: a durable message to a group has none")
         if not is_sealed:
             self._runtime.access.check_publish_openly(group)
         nodes = await self._groups.readers(from_agent, group)

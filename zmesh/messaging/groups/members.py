@@ -34,6 +34,7 @@ from zmesh.messaging.outbox import (
     retained_messages,
 )
 from zmesh.messaging.runtime import NodeRuntime, unsealed
+from zmesh.messaging.tracing import NO_TRACE
 from zmesh.model import MessagePriority, MissedMessages
 from zmesh.security.sealing import purpose_of_publication, sealed_purpose
 from zmesh.wire.data import (
@@ -272,7 +273,7 @@ class LocalMembers:
                 self._refuse(origin, run, first)
                 first += length
                 continue
-            if trace_of(run) is not None:
+            if (trace := trace_of(run)) is not None:
                 self._runtime.tracing.follow()
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
@@ -287,6 +288,7 @@ class LocalMembers:
                 batch = Batch(
                     published_messages(run, first, frame.timestamp, origin), length, creditor, None, share, None
                 )
+                batch.trace = trace or NO_TRACE
                 self._apply_terms(batch, frame)
                 if count := recalls[agent_id].take_live(batch, first) if is_recalling else mailbox.deliver(batch):
                     held += laggards.hold(claim, share * count)

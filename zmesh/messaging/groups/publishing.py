@@ -245,8 +245,8 @@ class Groups:
             await topic.wait_for_room(len(payload), priority)
             topic = self._published.get(group) or await self._open_topic(group)  # it may have been forgotten meanwhile
         trace = runtime.tracing.headers() if runtime.tracing.is_on else None
-        if terms is None and trace is None:
-            number = topic.append(from_agent, payload, key, priority)
+        if terms is None:
+            number = topic.append(from_agent, payload, key, priority, trace)
         else:
             number = topic.send_alone(from_agent, payload, key, terms, trace, priority)
         receipt = Receipt(topic, number)

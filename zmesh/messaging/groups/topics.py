@@ -144,6 +144,7 @@ class PublishedTopic(SendQueue):
         "_runs",
         "_runtime",
         "_terms",
+        "_trace",
         "_undelivered",
         "machine",
         "origin",
@@ -169,6 +170,7 @@ class PublishedTopic(SendQueue):
         self._runs: list[TopicRun] = []  # of the next frame
         self._priority = NORMAL  # of its messages
         self._terms: BroadcastTerms | None = None  # of its only message
+        self._trace: TraceHeaders | None = None  # of its last run
         self._last_urgent = (0, 0)  # the numbers of the last frames that were at least HIGH, and CRITICAL
         self._overdrawn_bytes = 0  # by urgent frames, since there was no credit
         self._next = past.next_record  # the number of the next message
@@ -190,14 +192,21 @@ class PublishedTopic(SendQueue):
         """Keep the next message off the hot path."""
         self.sender = -1
 
-    def append(self, from_agent: int, payload: bytes, key: str = "", priority: int = NORMAL) -> int:
+    def append(
+        self, from_agent: int, payload: bytes, key: str = "", priority: int = NORMAL, trace: TraceHeaders | None = None
+    ) -> int:
         """Number a message and add it to the next frame. Returns the number."""
         if priority != self._priority or len(payload) > ATTACHMENT_BYTES:
             self.flush()
             self._priority = priority
         runs = self._runs
-        if not runs or (run := runs[-1]).from_agent != from_agent or (run.keys is None) is bool(key):
-            run = self._open_run(from_agent, key, None)
+        if (
+            not runs
+            or (run := runs[-1]).from_agent != from_agent
+            or (run.keys is None) is bool(key)
+            or trace is not self._trace
+        ):
+            run = self._open_run(from_agent, key, trace)
         run.payloads.append(payload)
         if run.keys is not None:
             run.keys.append(key)
@@ -211,7 +220,9 @@ class PublishedTopic(SendQueue):
     def _open_run(self, from_agent: int, key: str, trace: TraceHeaders | None) -> TopicRun:
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
-        self.payloads, self.sender = payloads, -1
+        self.payloads, self.sender, self._trace = payloads, -1, trace
+        if trace is not None:
+            self.budget -= sum(len(name) + len(value) for name, value in trace.items())
         run: TopicRun
         if self._priority != NORMAL:
             after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
