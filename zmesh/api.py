@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from zmesh.blocking.client import BlockingClient, connect
-from zmesh.blocking.remotes import BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
+from zmesh.blocking.remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.config import NetworkConfig, Timings
 from zmesh.coordinator.coordinator import Unfinished
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
@@ -11,12 +11,14 @@ from zmesh.core.life import Loss, LossCause
 from zmesh.errors import (
     AddressInUse,
     AgentExists,
+    BacklogFull,
     ConcurrentWrites,
     ConfigurationError,
     HandlerFailed,
     InternalError,
     InvalidArguments,
     InvitationError,
+    JobCancelled,
     JournalError,
     KeystoreError,
     LockLost,
@@ -34,7 +36,9 @@ from zmesh.errors import (
     RequestTimeout,
     UnknownAgent,
     UnknownFunction,
+    UnknownJob,
     UsageError,
+    WrongJobState,
 )
 from zmesh.functions.calls import CallOptions, NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.encoding import pack, unpack
@@ -86,6 +90,9 @@ if TYPE_CHECKING:
     from zmesh.coordinator.keyed_runner import KeyedAgent
     from zmesh.coordinator.singletons import Singleton
     from zmesh.core.strong import KeyValue
+    from zmesh.functions.jobs.handle import Job
+    from zmesh.functions.jobs.records import JobCounts, JobState, JobStatus, JobStep
+    from zmesh.functions.jobs.service import Jobs
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
     from zmesh.state.state import State
     from zmesh.state.strong.store import (
@@ -102,7 +109,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """The names above, of shared state and coordination, are loaded on first use: see ``zmesh/state/late.py``."""
+        """The names above, of shared state, coordination and jobs, are loaded late: see ``zmesh/state/late.py``."""
         if name not in __all__:
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         return find(name, _LATE_MODULES)
@@ -118,6 +125,9 @@ _LATE_MODULES = (
     "zmesh.coordinator.keyed_runner",
     "zmesh.coordinator.keyed",
     "zmesh.coordinator.coordination",
+    "zmesh.functions.jobs.records",
+    "zmesh.functions.jobs.handle",
+    "zmesh.functions.jobs.service",
 )
 
 __all__ = [
@@ -128,7 +138,9 @@ __all__ = [
     "AgentNetwork",
     "AgentNode",
     "AuthorityMember",
+    "BacklogFull",
     "BlockingClient",
+    "BlockingJob",
     "BlockingNamedRemote",
     "BlockingRemote",
     "BlockingRemoteStream",
@@ -159,6 +171,13 @@ __all__ = [
     "InternalError",
     "InvalidArguments",
     "InvitationError",
+    "Job",
+    "JobCancelled",
+    "JobCounts",
+    "JobState",
+    "JobStatus",
+    "JobStep",
+    "Jobs",
     "JoinRequest",
     "JournalError",
     "JournalLoss",
@@ -227,7 +246,9 @@ __all__ = [
     "Unfinished",
     "UnknownAgent",
     "UnknownFunction",
+    "UnknownJob",
     "UsageError",
+    "WrongJobState",
     "__version__",
     "back_up_state",
     "back_up_strong_state",

@@ -11,6 +11,8 @@
     │   ├── UnknownAgent            no agent of the mesh has that id or capability
     │   │   └── UnknownFunction     no agent serves that function; has the nearest known names
     │   ├── InvalidArguments        the arguments do not fit the function, which has not run; has the path of the value
+    │   ├── UnknownJob              the function has no job with that id, or no longer
+    │   ├── WrongJobState           the job has no open question to answer, or cannot be retried
     │   ├── AgentExists             this node has an agent with that id already
     │   ├── MessageTooLarge         the payload exceeds ``max_message_bytes``
     │   └── JournalError            durable messages cannot be stored: the disk is full, fails, or is in use
@@ -21,6 +23,8 @@
     │   ├── LockLost                a write depends on a lock that is no longer held
     │   ├── ConcurrentWrites        several values of a key were written at the same time
     │   ├── MailboxFull             the agent's mailbox was full, and the message was dropped
+    │   ├── BacklogFull             the function has too many unfinished jobs, and this one was not stored
+    │   ├── JobCancelled            somebody has cancelled the job
     │   ├── HandlerFailed           the remote handler raised; has the error's name and text
     │   ├── MessageFailed           a message was not handled and never will be; has the cause
     │   ├── Refused                 authentication or authorisation failed
@@ -39,12 +43,14 @@ from typing import Any
 __all__ = [
     "AddressInUse",
     "AgentExists",
+    "BacklogFull",
     "ConcurrentWrites",
     "ConfigurationError",
     "HandlerFailed",
     "InternalError",
     "InvalidArguments",
     "InvitationError",
+    "JobCancelled",
     "JournalError",
     "KeystoreError",
     "LockLost",
@@ -62,7 +68,9 @@ __all__ = [
     "RequestTimeout",
     "UnknownAgent",
     "UnknownFunction",
+    "UnknownJob",
     "UsageError",
+    "WrongJobState",
     "check",
 ]
 
@@ -121,6 +129,14 @@ class InvalidArguments(UsageError):
         return rest.partition("`: ")[0] if found and ": " not in head else ""
 
 
+class UnknownJob(UsageError):
+    """The function has no job with that id, or the job has ended and is no longer kept."""
+
+
+class WrongJobState(UsageError):
+    """The job has no such open question to answer, or has not failed and so cannot be retried."""
+
+
 class AgentExists(UsageError):
     """This node already has an agent with that id."""
 
@@ -176,6 +192,14 @@ class ConcurrentWrites(PeerError):
 
 class MailboxFull(PeerError):
     """The agent's mailbox was full, and the request was dropped (see ``overflow`` in ``register_agent``)."""
+
+
+class BacklogFull(PeerError):
+    """The function has as many unfinished jobs as the strong store takes. This one was not stored."""
+
+
+class JobCancelled(PeerError):
+    """Somebody has cancelled the job. ``Job.retry`` continues it."""
 
 
 class HandlerFailed(PeerError):

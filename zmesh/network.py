@@ -39,10 +39,9 @@ from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
 from zmesh.errors import ConfigurationError, InvitationError, NotJoined, UsageError
 from zmesh.functions.calls import CallOptions, NamedRemote, Remote, RemoteStream, remote_for
-from zmesh.functions.context import CallContext
+from zmesh.functions.context import Call, CallContext
 from zmesh.functions.host import Functions
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.functions.threads import Threads
 from zmesh.incidents import Incident
 from zmesh.lazy import load
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
@@ -51,7 +50,6 @@ from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.groups.publishing import Retention
 from zmesh.messaging.handlers import Handler
 from zmesh.messaging.mailbox import DEFAULT_LIMIT
-from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routing import RouteInfo
 from zmesh.messaging.why import Explanation, explain
 from zmesh.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
@@ -73,6 +71,7 @@ from zmesh.storage.messages import DeadLetter
 
 if TYPE_CHECKING:  # see ``zmesh/state/late.py``
     from zmesh.coordinator.coordination import Coordination
+    from zmesh.functions.jobs.service import Jobs
     from zmesh.state.state import State
 
 __all__ = ["AgentNetwork", "Context"]
@@ -87,10 +86,10 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class Context(CallContext):
-    """The call that a function runs for. zmesh fills a first parameter of this type, and callers do not see it."""
+    """The call or job that a function runs for. zmesh fills a first parameter of this type, unseen by callers."""
 
-    def __init__(self, network: AgentNetwork, message: ReceivedMessage, threads: Threads) -> None:
-        super().__init__(message, threads)
+    def __init__(self, network: AgentNetwork, call: Call) -> None:
+        super().__init__(call)
         self._network = network
 
     @property
@@ -232,7 +231,8 @@ class AgentNetwork:
 
         ``name`` and ``concurrency`` replace those of ``@zmesh.function``. ``agent_id`` and ``health`` are those of
         ``register_agent``. Returns the function's agent: ``await agent.close()`` stops serving, and lets the calls that
-        have arrived finish. Raises ``UsageError``, which names a parameter whose type cannot travel, and ``NotJoined``.
+        have arrived finish. A durable function takes jobs too, and hands them over then. Raises ``UsageError``, which
+        names a parameter whose type cannot travel, and ``NotJoined``.
         """
         agent = self._functions.serve(function, name, concurrency, agent_id, health)
         self._own.policy.warn_of(agent.capabilities)
@@ -307,6 +307,11 @@ class AgentNetwork:
         peers = self._own.startup_peers
         await (peers.wait_for_agent(Capability(name)) if name else peers.wait_for_news())
         return await self._functions.catalog.describe(name)
+
+    @property
+    def jobs(self) -> Jobs:
+        """The jobs of all functions, by their names. Raises ``NotJoined``."""
+        return self._functions.jobs
 
     # -- agents and messages -------------------------------------------------------------------------------------------
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Iterator
 from functools import partial
-from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypeVar
 
 from zmesh.blocking.bridge import MAX_ITEMS, Bridge, Errand, StreamErrand, Waiter
 from zmesh.errors import InternalError, InvalidArguments, NetworkError, NotJoined, UnknownFunction, UsageError
@@ -18,8 +18,13 @@ from zmesh.messaging.turns import IS_PATIENT
 from zmesh.network import AgentNetwork
 from zmesh.process.loop import own_lines
 
+if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/late.py``
+    from zmesh.functions.jobs.handle import Job
+    from zmesh.functions.jobs.records import JobStatus, JobStep
+
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 SLOW_ROW_S: Final = 0.01  # after an iterable has taken this long, ``map`` yields all that is ready before it asks again
 EXPLANATIONS: Final = (
     IncidentKind.ONE_SIDED,
@@ -91,11 +96,14 @@ class BaseBlockingRemote:
         return outcome_of(waiter, partial(among_others, waiter.bridge.network, remote._answer, remote._to, payload, {}))
 
     def _items(self, payload: bytes) -> Generator[Any]:
+        ahead = self._options.get("ahead") or MAX_ITEMS
+        return self._read_all(lambda remote: remote._items(remote._to, payload, {}), ahead)
+
+    def _read_all(self, source: Callable[[BaseRemote], AsyncGenerator[Any]], ahead: int) -> Generator[Any]:
         errand = None
         try:
             waiter, remote = self._begin()
-            source, around = remote._items(remote._to, payload, {}), partial(among_others, waiter.bridge.network)
-            errand = StreamErrand(waiter, source, around, self._options.get("ahead") or MAX_ITEMS)
+            errand = StreamErrand(waiter, source(remote), partial(among_others, waiter.bridge.network), ahead)
             errand.start()
             while errand.has_item():
                 yield errand.items.popleft()
@@ -149,6 +157,19 @@ class BaseBlockingRemote:
         waiter, remote = self._begin()
         return outcome_of(waiter, partial(among_others, waiter.bridge.network, remote._all, payload, {}))
 
+    def _await(self, work: Callable[[BaseRemote], Awaitable[Any]]) -> Any:
+        try:
+            waiter, remote = self._begin()
+            return outcome_of(waiter, partial(among_others, waiter.bridge.network, work, remote))
+        except BaseException as error:
+            self._failed(error)
+            raise
+
+    def _spawn(self, job_id: str | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BlockingJob[Any]:
+        payload = self._pack(args, kwargs)
+        job: Job[Any] = self._await(lambda remote: remote._spawn(job_id, payload, {}))
+        return BlockingJob(self, job.id, is_new=job.is_new)
+
     def _failed(self, error: BaseException) -> None:
         if isinstance(error, InvalidArguments | UnknownFunction):
             self._info = None  # the function may have changed
@@ -187,6 +208,63 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
             self._failed(error)
             raise
         return results
+
+    def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
+        """As ``Remote.spawn``."""
+        return self._spawn(None, args, kwargs)
+
+    def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
+        """As ``Remote.spawn_as``."""
+        return self._spawn(self.job(job_id).id, args, kwargs)
+
+    def job(self, job_id: str) -> BlockingJob[R]:
+        """As ``Remote.job``."""
+        return BlockingJob(self, self._model._job(job_id).id)
+
+
+class BlockingJob(Generic[R]):
+    """A ``Job`` without ``await``. Any thread may use it. Ctrl-C ends the waiting, and not the job."""
+
+    def __init__(self, remote: BaseBlockingRemote, job_id: str, is_new: bool = False) -> None:
+        self.function = remote.name  # the name of its function
+        self.id = job_id  # by which any process finds it
+        self.is_new = is_new  # whether the call that has returned this object has stored the job
+        self._remote = remote
+
+    def _await(self, work: Callable[[Job[R]], Awaitable[T]]) -> T:
+        outcome: T = self._remote._await(lambda remote: work(remote._job(self.id)))
+        return outcome
+
+    def status(self) -> JobStatus:
+        """As ``Job.status``."""
+        return self._await(lambda job: job.status())
+
+    def watch(self) -> Generator[JobStatus]:
+        """As ``Job.watch``."""
+        return self._remote._read_all(lambda remote: remote._job(self.id).watch(), 1)
+
+    def result(self, timeout_s: float | None = None) -> R:
+        """As ``Job.result``."""
+        return self._await(lambda job: job.result(timeout_s))
+
+    def steps(self) -> list[JobStep]:
+        """As ``Job.steps``."""
+        return self._await(lambda job: job.steps())
+
+    def answer(self, value: object, *, question_id: str | None = None) -> None:
+        """As ``Job.answer``."""
+        self._await(lambda job: job.answer(value, question_id=question_id))
+
+    def cancel(self) -> bool:
+        """As ``Job.cancel``."""
+        return self._await(lambda job: job.cancel())
+
+    def retry(self) -> None:
+        """As ``Job.retry``."""
+        self._await(lambda job: job.retry())
+
+    def __repr__(self) -> str:
+        return f"BlockingJob({self.function!r}, {self.id!r})"
 
 
 class BlockingRemoteStream(BaseBlockingRemote, Generic[P, R]):

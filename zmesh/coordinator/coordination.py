@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from itertools import groupby
 from pathlib import PurePath
-from typing import Final
+from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -45,6 +45,27 @@ class Holder(Struct, frozen=True):
     node_id: str = ""  # the node that holds a lock or does the work; "" for a leader, and for locks of earlier versions
 
 
+class Processes(NamedTuple):
+    """What work of a higher layer needs to know of others. A process is a node's name and incarnation."""
+
+    store: StrongStore
+    own: Callable[[], str]
+    is_up: Callable[[str], bool]
+    has_ended: Callable[[str], bool]  # so that its leases may be revoked
+    is_unheard: Callable[[str], bool]  # this node has never heard of it, although it is not cut off
+
+
+class Placed(Protocol):
+    """Work of a higher layer that moves as singletons do: the jobs."""
+
+    @property
+    def unfinished(self) -> int: ...
+    def nodes_changed(self) -> None: ...
+    def rest(self) -> None: ...
+    def resume(self) -> None: ...
+    async def leave(self, timeout_s: float) -> None: ...
+
+
 COME_OR_GONE: Final = (  # events that can change whether a node counts as dead
     RegistryEventKind.NODE_SUSPECTED,
     RegistryEventKind.NODE_DIED,
@@ -78,6 +99,8 @@ class Coordination:
         self._thread = LoopThread(asyncio.get_running_loop())
         self._singletons: dict[str, Singleton] = {}
         self._keyed: dict[str, KeyedAgents] = {}
+        self._placed: list[Placed] = []
+        self._processes = Processes(store, self._process, self._is_up, self._has_ended, self._is_unheard)
         self._is_following = self._is_healing = False
         self._is_resting = self._has_left = False
 
@@ -250,6 +273,13 @@ class Coordination:
             raise
         return keyed
 
+    def _place(self, work: Placed) -> bool:
+        """Returns whether the node rests."""
+        self._check_joined()
+        self._placed.append(work)
+        self._follow()
+        return self._is_resting
+
     def _check_joined(self) -> None:
         self._thread.check()
         if self._has_left:
@@ -280,6 +310,8 @@ class Coordination:
             singleton.nodes_changed()
         for keyed in self._keyed.values():
             keyed.nodes_changed()
+        for work in self._placed:
+            work.nodes_changed()
 
     def _is_gone(self, process: str) -> bool:
         """Whether a process, given by its node's name and incarnation, counts as dead or has restarted.
@@ -298,6 +330,9 @@ class Coordination:
     def _is_up(self, process: str) -> bool:
         """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
         return bool(self._registry.incarnation_of(process.partition(" ")[0])) and not self._is_gone(process)
+
+    def _is_unheard(self, process: str) -> bool:
+        return not self._registry.incarnation_of(process.partition(" ")[0]) and self._partitions.knows_the_dead()
 
     def _has_ended(self, process: str) -> bool:
         """Whether this node may revoke the leases of a process. If it cannot tell yet, it looks again when it can."""
@@ -322,14 +357,17 @@ class Coordination:
     async def rest(self) -> None:
         """Hand all work over to other nodes. Returns when it has ended on this node."""
         self._is_resting = True
+        for work in self._placed:
+            work.rest()
         singletons, keyed = self._singletons.values(), self._keyed.values()
         await asyncio.gather(*(each.pause() for each in singletons), *(each.rest(is_on=True) for each in keyed))
 
     @property
     def unfinished(self) -> int:
-        """The number of running singletons, and of slots of keyed agents, on this node."""
+        """The number of running singletons and jobs, and of slots of keyed agents, on this node."""
         singletons, keyed = self._singletons.values(), self._keyed.values()
-        return sum(each.is_running for each in singletons) + sum(each.owned for each in keyed)
+        jobs = sum(each.unfinished for each in self._placed)
+        return jobs + sum(each.is_running for each in singletons) + sum(each.owned for each in keyed)
 
     async def leave(self, timeout_s: float) -> None:
         """Hand all work over before the node leaves. Do not wait longer than ``timeout_s`` for work to end."""
@@ -338,7 +376,8 @@ class Coordination:
             keyed.leave_within(timeout_s)
         resting = Tasks(self._incidents).spawn(self.rest())  # not one of the node's: nothing waits for work that hangs
         try:
-            await asyncio.wait((resting,), timeout=timeout_s)
+            placed = (each.leave(timeout_s) for each in self._placed)
+            await asyncio.gather(asyncio.wait((resting,), timeout=timeout_s), *placed)
             if not resting.done():
                 singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]
                 names = ", ".join(singletons + [keyed.name for keyed in self._keyed.values() if keyed.owned])
@@ -350,6 +389,8 @@ class Coordination:
     def resume(self) -> None:
         """Offer all work again."""
         self._is_resting = False
+        for work in self._placed:
+            work.resume()
         for singleton in self._singletons.values():
             singleton.begin()
         for keyed in self._keyed.values():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import struct
 import sys
 import typing
 from typing import Any, Final
@@ -17,6 +18,7 @@ _FIELDS: Final = frozenset({"dtype", "shape", "data"})
 # What lists may hold, by the kind of the dtype. JSON has null for NaN.
 _NUMBERS: Final[set[type]] = {int, float, type(None)}
 _ITEMS: Final[dict[str, set[type]]] = {"b": {bool}, "i": {int}, "u": {int}}
+_STRUCT_CODES: Final = dict(zip("b1 i1 i2 i4 i8 u1 u2 u4 u8 f2 f4 f8".split(), "?bhiqBHIQefd", strict=True))  # noqa: SIM905  # one line
 
 
 class ArrayBytes:
@@ -66,6 +68,20 @@ def read_array(value: Any, kind: object = None) -> Any:
     if wanted in numpy.sctypeDict.values() and numpy.can_cast(array.dtype, wanted):
         return array.astype(wanted)
     raise ValueError(f"Expected an array of {wanted.__name__}, got one of {array.dtype}")
+
+
+def as_lists(value: dict[Any, Any]) -> list[Any] | None:
+    """The nested lists of a packed array of numbers, for a program without numpy; None for any other dict."""
+    if value.keys() != _FIELDS:
+        return None
+    try:
+        order, code = value["dtype"][0].replace("|", "<"), _STRUCT_CODES[value["dtype"][1:]]
+        items: list[Any] = [number for (number,) in struct.iter_unpack(order + code, value["data"])]
+        for size in value["shape"][:0:-1]:
+            items = [items[first : first + size] for first in range(0, len(items), size)]
+    except (LookupError, TypeError, ValueError, AttributeError, struct.error):
+        return None
+    return items
 
 
 def _scalar_type(kind: object) -> Any:

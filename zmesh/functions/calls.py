@@ -18,7 +18,7 @@ from collections.abc import (
 from contextlib import aclosing
 from math import inf
 from types import MethodType
-from typing import Any, Final, Generic, ParamSpec, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, TypeVar
 from weakref import WeakKeyDictionary
 
 from zmesh.errors import (
@@ -31,17 +31,22 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
-from zmesh.functions.encoding import Mismatch, reader_of
+from zmesh.functions.encoding import read_untyped
 from zmesh.functions.host import Functions
-from zmesh.functions.marking import Marks, is_unbound, marks_of
+from zmesh.functions.marking import Marks, check_durable_name, is_unbound, marks_of
 from zmesh.functions.raising import own_error
 from zmesh.functions.serving import SERVING
 from zmesh.functions.signatures import Signature, pack_named
+from zmesh.functions.steps import RemoteFunction
+from zmesh.lazy import load
 from zmesh.messaging.arguments import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 from zmesh.messaging.requester import LEAST_TIMEOUT_S
 from zmesh.messaging.requests import OnProgress
 from zmesh.messaging.turns import IS_PATIENT
 from zmesh.model import Capability, Choice, MessagePriority
+
+if TYPE_CHECKING:  # it needs shared state: see ``zmesh/state/late.py``
+    from zmesh.functions.jobs.handle import Job
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -99,7 +104,7 @@ class CallOptions(TypedDict, total=False):
     """Continue a stream on another worker if its own is lost. The function must be ``zmesh.resumable``."""
 
 
-class BaseRemote:
+class BaseRemote(RemoteFunction):
     """What all remotes do. ``signature`` is None for a function that is known by its name alone."""
 
     def __init__(
@@ -108,8 +113,8 @@ class BaseRemote:
         given: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
         _check_options(given)
         self.name = name  # of the function
-        self._functions, self._raises = functions, marks.raises
-        self._read: Callable[[bytes], Any] = _read_untyped if signature is None else signature.read_result
+        self._functions, self._raises, self._is_durable = functions, marks.raises, marks.durable
+        self._read: Callable[[bytes], Any] = read_untyped if signature is None else signature.read_result
         self._signature = signature
         self._to: int | Capability = given.get("to", Capability(name, Choice.LEAST_OUTSTANDING))
         self._ahead: int = given.get("ahead", MAP_AHEAD)
@@ -277,6 +282,28 @@ class BaseRemote:
         keys = [one.node_id if on_node[one.node_id] == 1 else f"{one.node_id}/{one.agent_id}" for one in workers]
         return dict(zip(keys, results, strict=True))
 
+    async def _spawn(self, job_id: str | None, args: Positional, kwargs: dict[str, Any]) -> Job[Any]:
+        """A function that is marked as durable needs no worker for this."""
+        check_durable_name(self.name)
+        if self._to != Capability(self.name, Choice.LEAST_OUTSTANDING):
+            raise UsageError("a job goes to whoever is free: leave out to=, or serve the function under another name")
+        payload, jobs = await self._pack(args, kwargs), self._functions.jobs
+        try:
+            if self._signature is not None and self._is_durable:
+                self._signature.read_arguments(payload)
+            else:
+                await jobs._check_with_worker(self.name, payload)
+        except InvalidArguments as error:
+            error.is_of_call = True
+            raise
+        job_id, is_new = await jobs._store_job(self.name, payload, job_id)
+        return self._job(job_id, is_new=is_new)
+
+    def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
+        make, name = load("zmesh.functions.jobs.handle").Job, check_durable_name(self.name)
+        job: Job[Any] = make(self._functions.ledger_of, name, job_id, self._read, self._raises, is_new=is_new)
+        return job
+
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
 
@@ -305,6 +332,23 @@ class Remote(BaseRemote, Generic[P, R]):
         Several workers on one node are named ``NODE/AGENT_ID``. Raises ``UnknownFunction`` if there is no worker.
         """
         return await self._all(args, kwargs)
+
+    async def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Start a job of a durable function. Returns when the mesh has stored it: this process may end then.
+
+        A job that spawns others finds the same ones again when it resumes. The options of the remote do not apply.
+        Raises ``InvalidArguments``, ``MessageTooLarge``, ``BacklogFull``, ``UnknownFunction``, ``Refused``, and
+        ``MinorityPartition``, after which the job may exist or not.
+        """
+        return await self._spawn(None, args, kwargs)
+
+    async def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """``spawn``, once: if the function has a job with this id, that is returned, whatever its arguments."""
+        return await self._spawn(self._job(job_id).id, args, kwargs)
+
+    def job(self, job_id: str) -> Job[R]:
+        """The job of this function with that id. Nothing is looked up yet. Raises ``UsageError``."""
+        return self._job(job_id)
 
 
 class RemoteStream(BaseRemote, Generic[P, R]):
@@ -382,13 +426,6 @@ def _signature_of(function: Any, name: str | None) -> Signature:
         bound = MethodType(function, object()) if is_unbound(function) else function
         known[is_method, name] = Signature(bound, name)
     return known[is_method, name]
-
-
-def _read_untyped(payload: bytes) -> Any:
-    try:
-        return reader_of(Any).read(payload)
-    except Mismatch as error:
-        raise HandlerFailed("TypeError", f"its answer is not that of a function: {error}") from None
 
 
 def _check_options(options: dict[str, Any]) -> None:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zmesh.errors import NetworkError, RequestTimeout, UnknownFunction
+from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.requests import without_deadline
@@ -28,6 +28,7 @@ DESCRIBE: Final = b"?"
 MARK_KEY: Final = "function"  # in an agent's metadata: the hash of its description
 PATIENCE_S: Final = 1.0  # of a list for a description; one that comes later is in the next list
 FETCH_S: Final = 10.0  # for the answer of one agent
+CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without its answer, they are checked at the start
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
 YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
 PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without a look at all workers
@@ -132,6 +133,24 @@ class Catalog:
         for worker in filter(self._may_ask, self.workers(name)):
             by_name.setdefault(worker.version[0], []).append(worker)
         return [info for each in sorted(by_name) if (info := self._described(by_name[each])) is not None]
+
+    async def check_job(self, name: str, arguments: bytes) -> bool:
+        """Have a worker check the arguments of a job. Returns whether one has. Raises ``UsageError``."""
+        infos = await self.describe(name)
+        versions = [version for version, info in self._known.items() if version[0] == name and info.durable]
+        if infos and not versions:
+            raise UsageError(f"{name} cannot be spawned: mark it with @zmesh.function(durable=True) where it is served")
+        for worker in self.workers(name):
+            if worker.version in versions and not worker.is_silent and self._may_ask(worker):
+                payload, timeout_s = DESCRIBE + (arguments or b"{}"), self._runtime.patient(CHECK_S)
+                try:
+                    await self._caller().request(worker.agent_id, payload, timeout_s=timeout_s)
+                except InvalidArguments:
+                    raise
+                except NetworkError:
+                    break
+                return True
+        return False
 
     def _may_ask(self, worker: Worker) -> bool:
         """Nothing is counted: a list must not fill the audit log with refusals."""

@@ -21,8 +21,16 @@ from typing import Any, Final, TypeVar, overload
 
 import msgspec
 
-from zmesh.errors import UsageError
-from zmesh.functions.arrays import ARRAY_BYTES, ArrayBytes, is_array_type, is_packed_array, read_array, write_array
+from zmesh.errors import HandlerFailed, UsageError
+from zmesh.functions.arrays import (
+    ARRAY_BYTES,
+    ArrayBytes,
+    as_lists,
+    is_array_type,
+    is_packed_array,
+    read_array,
+    write_array,
+)
 
 T = TypeVar("T")
 Payload = bytes | bytearray | memoryview
@@ -110,6 +118,29 @@ def write(value: object, as_json: bool = False) -> bytes:
         raise Mismatch("", str(error)) from None
 
 
+def write_in_order(value: object) -> bytes:
+    """``write``, with the same bytes for equal sets and dicts. Raises ``Mismatch``."""
+    try:
+        return _write_in_order(value)
+    except UNWRITABLE:  # dicts whose keys are no texts keep their own order
+        return write(value)
+
+
+def as_json(payload: bytes, *, is_json: bool) -> bytes:
+    """A value of an unknown type as JSON in one line. Raises ``Mismatch``."""
+    value = reader_of(Any).read(payload, as_json=is_json)
+    return write(value if is_json or "numpy" in sys.modules else _with_lists(value), as_json=True)
+
+
+def _with_lists(value: Any) -> Any:
+    """Without numpy, an array is read as a dict."""
+    if isinstance(value, list):
+        return list(map(_with_lists, value))
+    if not isinstance(value, dict):
+        return value
+    return as_lists(value) or {key: _with_lists(part) for key, part in value.items()}
+
+
 def _plain(value: Any, *, as_json: bool) -> Any:
     """What stands on the wire for a value that msgspec does not know."""
     if numpy := sys.modules.get("numpy"):
@@ -152,6 +183,7 @@ _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
 )
 # For the hot path: writes MessagePack, and raises ``UNWRITABLE``. Then ``write`` says what is wrong.
 write_quickly: Final = msgspec.msgpack.Encoder(enc_hook=partial(_plain, as_json=False)).encode
+_write_in_order: Final = msgspec.msgpack.Encoder(enc_hook=partial(_plain, as_json=False), order="deterministic").encode
 _write_json: Final = msgspec.json.Encoder(enc_hook=partial(_plain, as_json=True)).encode
 
 
@@ -211,6 +243,14 @@ def reader_of(kind: Any) -> Reader:
         return _cached_reader(kind)
     except TypeError:  # not hashable
         return Reader(readable(kind))
+
+
+def read_untyped(payload: bytes) -> Any:
+    """The result of a function that is known by its name alone."""
+    try:
+        return reader_of(Any).read(payload)
+    except Mismatch as error:
+        raise HandlerFailed("TypeError", f"its answer is not that of a function: {error}") from None
 
 
 @lru_cache(CACHED_TYPES)

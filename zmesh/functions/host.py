@@ -5,18 +5,21 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from zmesh.config import NetworkConfig
 from zmesh.errors import UsageError
 from zmesh.functions.catalog import MARK_KEY, Catalog
 from zmesh.functions.marking import Marks, checked_marks, is_unbound, marks_of
+from zmesh.functions.parts import NodeParts
 from zmesh.functions.serving import SERVING, MakeContext, Server
-from zmesh.messaging.agent import Agent, Messenger
-from zmesh.messaging.data_plane import DataPlane
+from zmesh.lazy import load
+from zmesh.messaging.agent import Agent
 from zmesh.registry.health import HealthCheck
-from zmesh.registry.registry import Registry, StartupPeers
+
+if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/late.py``
+    from zmesh.functions.jobs.ledger import Ledger
+    from zmesh.functions.jobs.service import Jobs
 
 logger = logging.getLogger("zmesh.handlers")
 _in_thread = threading.local()
@@ -27,16 +30,6 @@ def is_serving_here() -> bool:
     return any(functions._servers for functions in getattr(_in_thread, "serving", ()))
 
 
-class NodeParts(Protocol):
-    """The parts of a running node that functions use."""
-
-    config: NetworkConfig
-    plane: DataPlane
-    registry: Registry
-    messenger: Messenger
-    startup_peers: StartupPeers
-
-
 class Functions:
     """The functions that one network serves, and the agent by which it calls those of the mesh."""
 
@@ -45,6 +38,7 @@ class Functions:
         self.node, self._context, self._network = node, context, network
         self.agent: Agent | None = None  # the caller, from the first call on
         self._catalog: Catalog | None = None
+        self._jobs: Jobs | None = None
         self._servers: dict[Server, Agent] = {}
 
     def caller(self) -> Agent:
@@ -61,6 +55,17 @@ class Functions:
         if self._catalog is None:
             self._catalog = Catalog(node.plane.runtime, node.registry, self.caller)
         return self._catalog
+
+    @property
+    def jobs(self) -> Jobs:
+        node = self.node()
+        if self._jobs is None:
+            self._jobs = load("zmesh.functions.jobs.service").Jobs(node, self.catalog, self.ledger_of)
+        return self._jobs
+
+    async def ledger_of(self, function: str) -> Ledger:
+        """For handles of jobs, which outlast leaving and joining again."""
+        return await self.jobs._ledger_with_news(function)
 
     def serve(
         self,
@@ -81,6 +86,8 @@ class Functions:
             marks.name if name is None else name,
             marks.concurrency if concurrency is None else concurrency,
             marks.raises,
+            marks.durable,
+            marks.retries,
         )
         server = Server(function, marks, node.plane.runtime, self._context, self._network)
         if server.name in ("", "<lambda>", "__call__"):
@@ -98,14 +105,16 @@ class Functions:
         if server.places is not None:
             node.messenger.places.add(agent.agent_id, server.places)
         for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
-            closed.threads.close()
+            closed.close()
             del self._servers[closed]
         self._servers[server] = agent
+        if server.is_durable:
+            self.jobs._serve(server, agent.agent_id)
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
 
     def close(self) -> None:
         """Forget the node, which has left. Threads end when their calls do."""
         for server in self._servers:
-            server.threads.close()
-        self.agent, self._catalog, self._servers = None, None, {}
+            server.close()
+        self.agent, self._catalog, self._jobs, self._servers = None, None, None, {}

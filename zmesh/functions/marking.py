@@ -14,6 +14,7 @@ Marked = TypeVar("Marked", bound=Callable[..., object])
 Raises = type[Exception] | Iterable[type[Exception]]
 MARK: Final = "_zmesh_function"
 MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
+MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the strong store
 
 
 class Marks(NamedTuple):
@@ -22,24 +23,41 @@ class Marks(NamedTuple):
     name: str | None = None
     concurrency: int | None = None
     raises: tuple[type[Exception], ...] = ()
+    durable: bool = False
+    retries: int = 0
 
 
 @overload
 def function(marked: Marked, /) -> Marked: ...
 @overload
 def function(
-    *, name: str | None = None, concurrency: int | None = None, raises: Raises = ()
+    *,
+    name: str | None = None,
+    concurrency: int | None = None,
+    raises: Raises = (),
+    durable: bool = False,
+    retries: int = 0,
 ) -> Callable[[Marked], Marked]: ...
 def function(
-    marked: Any = None, /, *, name: str | None = None, concurrency: int | None = None, raises: Raises = ()
+    marked: Any = None,
+    /,
+    *,
+    name: str | None = None,
+    concurrency: int | None = None,
+    raises: Raises = (),
+    durable: bool = False,
+    retries: int = 0,
 ) -> Any:
     """Mark a function or a method for ``AgentNetwork.serve`` and ``zmesh-node --agent``. It stays a plain function.
 
     ``name`` is what callers ask for; the default is the function's own. A worker runs at most ``concurrency`` calls at
     a time: the others wait at their callers, and go to the first worker that has room. Exceptions of the classes in
-    ``raises`` reach the caller as themselves, and count against no worker. Raises ``UsageError``.
+    ``raises`` reach the caller as themselves, and count against no worker.
+
+    A ``durable`` function can also be spawned as a job. A job that raises an error outside ``raises`` is run again, up
+    to ``retries`` times, after pauses that double from 1 s to 5 minutes. Raises ``UsageError``.
     """
-    marks = checked_marks(name, concurrency, raises)
+    marks = checked_marks(name, concurrency, raises, durable, retries)
 
     def mark(target: Any) -> Any:
         inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
@@ -57,7 +75,7 @@ def function(
     return mark if marked is None else mark(marked)
 
 
-def checked_marks(name: str | None, concurrency: int | None, raises: Raises) -> Marks:
+def checked_marks(name: str | None, concurrency: int | None, raises: Raises, durable: bool, retries: int) -> Marks:
     """Raises ``UsageError``."""
     if name is not None and (type(name) is not str or not name):
         raise UsageError(f"name={name!r:.100} must be a text that is not empty")
@@ -66,7 +84,21 @@ def checked_marks(name: str | None, concurrency: int | None, raises: Raises) -> 
     classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
     if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
         raise UsageError(f"raises={raises!r:.100} must list classes of exceptions, such as (KeyError, ValueError)")
-    return Marks(name, concurrency, classes)
+    if durable not in (True, False) or type(retries) is not int or retries < 0:
+        raise UsageError(f"durable={durable!r:.60} must be True or False, and retries={retries!r:.60} a number from 0")
+    if retries and not durable:
+        raise UsageError("only jobs are retried: add durable=True, and start the function with spawn")
+    return Marks(name, concurrency, classes, durable, retries)
+
+
+def check_durable_name(name: object) -> str:
+    """Raises ``UsageError``."""
+    if not (isinstance(name, str) and 0 < len(name) <= MAX_DURABLE_NAME_CHARS and name.isprintable()) or "/" in name:
+        raise UsageError(
+            f"the name of a durable function has 1 to {MAX_DURABLE_NAME_CHARS} characters without '/', unlike "
+            f"{name!r:.100}"
+        )
+    return name
 
 
 def is_marked(value: Any) -> bool:

@@ -13,14 +13,14 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.errors import InvalidArguments
+from zmesh.errors import InvalidArguments, UsageError
 from zmesh.functions.catalog import DESCRIBE, MARK_KEY, hash_of
-from zmesh.functions.context import CallContext
+from zmesh.functions.context import Call, CallContext, PlainCall
 from zmesh.functions.encoding import is_json
-from zmesh.functions.marking import Marks
+from zmesh.functions.marking import Marks, check_durable_name
 from zmesh.functions.raising import expected_error
 from zmesh.functions.signatures import Signature
-from zmesh.functions.threads import Lane, Threads
+from zmesh.functions.threads import Lane, Threads, as_failure, outcome_of
 from zmesh.messaging.handlers import is_coroutine_function, is_resumable, resumable
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.places import Places
@@ -35,7 +35,7 @@ _END: Final = object()
 # Within a function, while the mesh has a policy: its calls come from its own agent, and so have that agent's rights.
 SERVING: Final[ContextVar[Server | None]] = ContextVar("zmesh_serving", default=None)
 
-MakeContext = Callable[[ReceivedMessage, Threads], CallContext]
+MakeContext = Callable[[Call], CallContext]
 
 
 class Server:
@@ -45,10 +45,16 @@ class Server:
         self, function: Callable[..., Any], marks: Marks, runtime: NodeRuntime, context: MakeContext, network: object
     ) -> None:
         self._function, self._access = function, runtime.access
-        self._signature = signature = Signature(function, marks.name)
+        self.signature = signature = Signature(function, marks.name)
         self.name: str = signature.name
-        self._raises, self._most_bytes, self._context = marks.raises, runtime.max_message_bytes, context
-        info = msgspec.structs.replace(signature.describe(), raises=tuple(kind.__name__ for kind in marks.raises))
+        self.raises, self._most_bytes, self._context = marks.raises, runtime.max_message_bytes, context
+        self.is_durable, self.retries = marks.durable, marks.retries
+        if marks.durable and signature.is_stream:
+            raise UsageError(f"{self.name} yields items, but a job has one result: return a list, or report progress")
+        if marks.durable:
+            check_durable_name(self.name)
+        raises = tuple(kind.__name__ for kind in marks.raises)
+        info = msgspec.structs.replace(signature.describe(), raises=raises, durable=marks.durable)
         self._description = msgspec.json.encode(info)
         self.metadata = {MARK_KEY: hash_of(self._description)}
         self.places: Places | None = None
@@ -56,6 +62,7 @@ class Server:
             self.places = Places(marks.concurrency, runtime.clock)
             self.metadata[CONCURRENCY_KEY] = str(marks.concurrency)
         self.threads = Threads(runtime.loop, self.name, marks.concurrency or THREADS, network)
+        self.step_threads = Threads(runtime.loop, f"{self.name} steps", THREADS + (marks.concurrency or 0), network)
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
@@ -64,11 +71,14 @@ class Server:
 
     async def _handle(self, message: ReceivedMessage) -> Any:
         """Answer a call: with bytes, or with the items of a stream."""
-        payload, signature = message.payload, self._signature
+        payload, signature = message.payload, self.signature
         if message.message_type is BROADCAST and message.group is None:
             return None  # it is for all agents, and so is no call
-        if payload == DESCRIBE:
+        if payload[:1] == DESCRIBE:
             self._forgo(message)
+            if len(payload) > 1:  # the arguments of a job, which are only checked
+                signature.read_arguments(payload[1:])
+                return b""
             return self._description
         try:
             arguments = signature.read_arguments(payload)
@@ -86,7 +96,7 @@ class Server:
             self._judge(error, message)
             raise
         except SystemExit as error:
-            raise _as_failure(error) from error
+            raise as_failure(error) from error
         return signature.write_result(result, is_json(payload))
 
     def _forgo(self, message: ReceivedMessage) -> None:
@@ -96,14 +106,31 @@ class Server:
     def _judge(self, error: Exception, message: ReceivedMessage) -> None:
         """Raise the answer for an error that the function lists, if a caller waits for it."""
         is_refusal = isinstance(error, InvalidArguments) and not error.is_of_call
-        if isinstance(error, self._raises) and not is_refusal and message.message_type is MessageType.QUERY:
-            raise expected_error(error, self._raises) from error
+        if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
+            raise expected_error(error, self.raises) from error
 
-    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], CallContext | None]:
-        if not self._signature.takes_context:
+    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], Call | None]:
+        if not self.signature.takes_context:
             return partial(self._function, **arguments), None
-        context = self._context(message, self.threads)
-        return partial(self._function, context, **arguments), context
+        call = PlainCall(message, self.threads, self.step_threads)
+        return partial(self._function, self._context(call), **arguments), call
+
+    async def run_job(self, run: Call, arguments: dict[str, Any]) -> Any:
+        """Call the function in the task of a job, which has a place."""
+        SERVING.set(self if self._access.policy is not None else None)
+        call = partial(self._function, *[self._context(run)] * self.signature.takes_context, **arguments)
+        try:
+            if not self._is_plain:
+                return await call()
+            result = outcome_of(*await self.threads.run(call, run.thread_began()))
+            return await result if hasattr(type(result), "__await__") else result
+        except SystemExit as error:
+            raise as_failure(error) from error
+
+    def close(self) -> None:
+        """Threads end when their calls do."""
+        self.threads.close()
+        self.step_threads.close()
 
     async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
         call, context = self._bound(message, arguments)
@@ -111,11 +138,11 @@ class Server:
         try:
             if not self._is_plain:
                 return await call()
-            result = _outcome(*await self.threads.run(call, None if place is None else place.shared()))
+            result = outcome_of(*await self.threads.run(call, None if place is None else place.shared()))
             return await result if hasattr(type(result), "__await__") else result
         except asyncio.CancelledError:
             if context is not None:
-                context._is_stopped = True
+                context.is_stopped = True
             raise
         finally:
             if place is not None:
@@ -123,7 +150,7 @@ class Server:
 
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
         call, context = self._bound(message, arguments)
-        write, as_json, skipped = self._signature.write_result, is_json(message.payload), message.offset
+        write, as_json, skipped = self.signature.write_result, is_json(message.payload), message.offset
         place = None if self.places is None else await _Place.taken(self.places, message)
         try:
             async with aclosing(call() if self._yields_async else self._source(call, place)) as items:
@@ -135,13 +162,13 @@ class Server:
                             yield write(item, as_json) + b"\n" if as_json else write(item, as_json)
                 except (asyncio.CancelledError, GeneratorExit):
                     if context is not None:
-                        context._is_stopped = True
+                        context.is_stopped = True
                     raise
         except Exception as error:
             self._judge(error, message)
             raise
         except SystemExit as error:
-            raise _as_failure(error) from error
+            raise as_failure(error) from error
         finally:
             if place is not None:
                 place.leave()
@@ -151,15 +178,15 @@ class Server:
         lane = Lane(self.threads, None if place is None else place.shared())
         items: Any = None
         try:
-            items = _outcome(*await lane.run(call)) if self._is_plain else call()
+            items = outcome_of(*await lane.run(call)) if self._is_plain else call()
             if inspect.isawaitable(items):
                 items = await items
             if isinstance(items, AsyncIterable):
                 async for item in items:
                     yield item
                 return
-            items = _outcome(*await lane.run(partial(iter, items)))
-            while (item := _outcome(*await lane.run(partial(next, items, _END)))) is not _END:
+            items = outcome_of(*await lane.run(partial(iter, items)))
+            while (item := outcome_of(*await lane.run(partial(next, items, _END)))) is not _END:
                 yield item
         finally:
             if inspect.isgenerator(items):
@@ -209,17 +236,3 @@ def _close(items: Any, name: str) -> None:
         items.close()
     except Exception:
         logger.exception("the generator %s raised while it was closed", name)
-
-
-def _outcome(result: Any, error: BaseException | None) -> Any:
-    """Return what a thread has returned, or raise its error."""
-    if error is None:
-        return result
-    if isinstance(error, Exception) and not isinstance(error, StopIteration | StopAsyncIteration):
-        raise error
-    raise _as_failure(error) from error
-
-
-def _as_failure(error: BaseException) -> RuntimeError:
-    """``sys.exit``, as libraries call it for bad input, fails one call. Else a caller could end every worker."""
-    return RuntimeError(f"the function raised {error!r}")

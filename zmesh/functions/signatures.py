@@ -27,6 +27,7 @@ from zmesh.functions.encoding import (
     is_json,
     name_of,
     readable,
+    reader_of,
     write,
     write_quickly,
 )
@@ -43,6 +44,7 @@ class FunctionInfo(msgspec.Struct, kw_only=True, frozen=True):
     name: str  # by which it is called
     description: str = ""  # its docstring
     stream: bool = False  # whether it yields items
+    durable: bool = False  # whether it can be spawned as a job
     arguments: dict[str, Any] = {}  # the JSON schema of its arguments: an object with a property for each
     result: dict[str, Any] = {}  # the JSON schema of its result, or of each item
     raises: tuple[str, ...] = ()  # the names of the errors that it declares
@@ -69,7 +71,9 @@ class Signature:
             raise UsageError(f"the signature of {function!r:.100} cannot be read: {error}") from None
 
         parameters = list(declared.parameters.values())
-        hints = {each.name: self._hint(each.annotation, layers[-1], f"parameter {each.name}") for each in parameters}
+        hints = {
+            each.name: _hint(each.annotation, layers[-1], self.name, f"parameter {each.name}") for each in parameters
+        }
         self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
         parameters = parameters[self.takes_context :]
         for at, each in enumerate(parameters):
@@ -80,7 +84,7 @@ class Signature:
         fields = [(each.name, kind, _default(each)) for each, _, kind in self._parameters]
         self._arguments = Reader(msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True))
 
-        result = self._hint(declared.return_annotation, layers[-1], "the result")
+        result = _hint(declared.return_annotation, layers[-1], self.name, "the result")
         returns = typing.get_origin(result) or result
         yields = any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in layers)
         self.is_stream = yields or returns in _STREAMS
@@ -91,19 +95,6 @@ class Signature:
             result = (*typing.get_args(result), Any)[0]
         self._result_type = self._readable(Any if result in (typing.NoReturn, typing.Never) else result, "the result")
         self._result = Reader(self._result_type)
-
-    def _hint(self, annotation: Any, function: Any, what: str) -> Any:
-        if annotation is _EMPTY:
-            return Any
-        holder = SimpleNamespace(__annotations__={"hint": annotation})
-        try:
-            names = getattr(function, "__globals__", {})
-            return typing.get_type_hints(holder, names, _enclosed(function), include_extras=True)["hint"]
-        except (NameError, TypeError, AttributeError, SyntaxError) as error:
-            raise UsageError(
-                f"{self.name}: the annotation of {what} cannot be read: {error}. Define or import its types at the top "
-                "of the module, and not under TYPE_CHECKING"
-            ) from None
 
     def _type_of(self, parameter: inspect.Parameter, hint: Any) -> Any:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
@@ -202,6 +193,36 @@ class Signature:
         return FunctionInfo(
             name=self.name, description=self.text, stream=self.is_stream, arguments=arguments, result=result
         )
+
+
+def result_reader(function: Callable[..., Any], name: str) -> Reader:
+    """Reads the results of any callable, whatever its parameters. Raises ``UsageError``."""
+    inner = list(_layers(function))[-1]
+    try:
+        annotation = function if isinstance(function, type) else inspect.signature(function).return_annotation
+    except (TypeError, ValueError, NameError):  # a built-in one
+        annotation = _EMPTY
+    hint = _hint(annotation, inner, name, "the result")
+    if typing.get_origin(hint) in (collections.abc.Awaitable, collections.abc.Coroutine):
+        hint = typing.get_args(hint)[-1]
+    try:
+        return reader_of(Any if hint in (typing.NoReturn, typing.Never) else hint)
+    except Mismatch as error:
+        raise UsageError(f"{name}: the result has the type {name_of(hint)}, which cannot be stored: {error}") from None
+
+
+def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
+    if annotation is _EMPTY:
+        return Any
+    holder = SimpleNamespace(__annotations__={"hint": annotation})
+    try:
+        names = getattr(function, "__globals__", {})
+        return typing.get_type_hints(holder, names, _enclosed(function), include_extras=True)["hint"]
+    except (NameError, TypeError, AttributeError, SyntaxError) as error:
+        raise UsageError(
+            f"{name}: the annotation of {what} cannot be read: {error}. Define or import its types at the top of the "
+            "module, and not under TYPE_CHECKING"
+        ) from None
 
 
 def pack_named(function: str, arguments: Mapping[str, Any]) -> bytes:

@@ -35,7 +35,21 @@ def check_cancelled() -> None:
         raise asyncio.CancelledError
 
 
-class Job:
+def outcome_of(result: Any, error: BaseException | None) -> Any:
+    """Return what a thread has returned, or raise its error."""
+    if error is None:
+        return result
+    if isinstance(error, Exception) and not isinstance(error, StopIteration | StopAsyncIteration):
+        raise error
+    raise as_failure(error) from error
+
+
+def as_failure(error: BaseException) -> RuntimeError:
+    """``sys.exit``, as libraries call it for bad input, fails one call. Else a caller could end every worker."""
+    return RuntimeError(f"the function raised {error!r}")
+
+
+class ThreadCall:
     """One call in a thread. ``future`` gets ``(result, error)``: a future would refuse ``StopIteration``."""
 
     __slots__ = ("context", "ended", "future", "outcome", "work")
@@ -73,7 +87,7 @@ class Threads:
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str, limit: int, network: object = None) -> None:
         self.loop, self._name, self._limit, self.network = loop, name, limit, network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
-        self._jobs: deque[Job] = deque()
+        self._jobs: deque[ThreadCall] = deque()
         self._posted: deque[Callable[[], None]] = deque()
         self._is_posting = False  # the loop will look at what is posted
         self._is_starting = False  # the loop will wake a thread at the end of its turn
@@ -87,7 +101,7 @@ class Threads:
         self, work: Callable[[], object], ended: Callable[[], None] | None = None
     ) -> asyncio.Future[tuple[Any, BaseException | None]]:
         """Call ``work`` with this task's context variables. The loop calls ``ended`` then, even if none waits."""
-        job = Job(work, contextvars.copy_context(), self.loop.create_future(), ended)
+        job = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
         if self.is_simulated:
             job.run(self.network)
             self.loop.call_soon(job)
@@ -194,13 +208,13 @@ class Lane:
         """``ended`` is called in the loop when the thread is free again."""
         self._threads, self._ended = threads, ended
         self._context = contextvars.copy_context()
-        self._steps: SimpleQueue[Job | None] = SimpleQueue()
+        self._steps: SimpleQueue[ThreadCall | None] = SimpleQueue()
         if not threads.is_simulated:
             threads.run(self._work, ended)
 
     def run(self, work: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
         """Call ``work`` after all earlier steps."""
-        job = Job(work, self._context, self._threads.loop.create_future(), None)
+        job = ThreadCall(work, self._context, self._threads.loop.create_future(), None)
         if self._threads.is_simulated:
             job.run(self._threads.network)
             self._threads.loop.call_soon(job)

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox, ReceivedMessage
+from zmesh.model import MessagePriority
 from zmesh.wire.data import TurnNote, WantTurns
 
 KEPT_S: Final = 0.5  # how long a place stays free for a call that does not come: its caller may be frozen
@@ -46,13 +47,16 @@ class Places:
 
     async def enter(self, message: ReceivedMessage) -> None:
         """Wait for a place. ``leave`` must follow."""
-        if self._claim((message.sender_node or "", message.from_agent)):
-            return
+        if not self._claim((message.sender_node or "", message.from_agent)):
+            await self.take(message.priority)
+
+    async def take(self, priority: MessagePriority = MessagePriority.NORMAL) -> None:
+        """``enter``, for work that has no turn, such as a job."""
         if self._free:
             self._free -= 1
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        heappush(self._calls, ((-int(message.priority), next(self._numbers)), future))
+        heappush(self._calls, ((-int(priority), next(self._numbers)), future))
         try:
             await future
         except asyncio.CancelledError:

@@ -29,6 +29,10 @@ WORK: Final = "~work/"  # singletons, periodic work and keyed agents
 LOCKS: Final = ("~lock/", "~leader/", WORK)  # followed by the lock's name and a slash
 KEYED_TABLE: Final = ("", "node", "slot")  # below a name in ``WORK``: the table of keyed agents, and its two parts
 WRITER_PREFIX: Final = "~by/"  # followed by the key whose writer it names
+JOBS: Final = "~job/"  # followed by the name of a function and a slash
+JOB_ARGUMENTS, JOB_ANSWER, JOB_STEP = "arguments", "answer ", "step "  # what follows "data/TOKEN/" there
+CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")  # that those who may ask may write there
+CALLERS_STATES: Final = (b"q", b"c")  # a status begins with one of these if it is queued or cancelled
 
 Need = tuple[Act, str]
 PLACING: Final = (Act.WRITE, ANYTHING)  # to change where shared state is stored, for nodes that may hold all of it
@@ -55,9 +59,23 @@ class StrongGuard:
             return True
         if not all(self._access.may_write_as_it_is(node_id, put.key, put.value) for put in self._to_seal(message)):
             return False
+        if self._misnames_caller(node_id, message):
+            return False
         needs = self._to_check(node_id, self._needs_of_message(message))
         verdicts = {self._access.may(node_id, *need) for need in needs}
         return False if False in verdicts else None if None in verdicts else True
+
+    def _misnames_caller(self, node_id: str, message: StrongMessage) -> bool:
+        """Whether a request stores the arguments of a job under the name of another node."""
+        if not isinstance(message, SubmitCommands) or self._access.enforced is None:
+            return False
+        for command in (decode(data) for data in message.commands if JOBS.encode() in data):
+            inner = command.command if isinstance(command, SessionCommand) else command
+            operations = (*inner.then, *inner.else_) if isinstance(inner, Txn) else ()
+            for put in (each for each in operations if isinstance(each, Put) and each.key.startswith(JOBS)):
+                if _data_name(put.key) == JOB_ARGUMENTS and caller_of(put.value)[0] != node_id:
+                    return True
+        return False
 
     def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
         """A request without the leases of locks and keyed agents that a new policy forbids the node to hold.
@@ -70,7 +88,7 @@ class StrongGuard:
 
     def _may_keep(self, node_id: str, lease: int) -> bool:
         held = dict.fromkeys(
-            need for key in self._keys_of(lease) if key.startswith(LOCKS) for need in _need(Act.WRITE, key)
+            need for key in self._keys_of(lease) if key.startswith((*LOCKS, JOBS)) for need in _need(Act.WRITE, key)
         )
         if node_id == self._own:
             return all(self._access.may_here(*need) for need in held)
@@ -94,6 +112,8 @@ class StrongGuard:
         for put in self._to_seal(message):
             if not self._access.may_hold(put.key, put.value):
                 return explain_unsealed(put.key)
+        if self._misnames_caller(node_id, message):
+            return f"{node_id} may spawn jobs only under its own name"
         needs = self._to_check(node_id, self._needs_of_message(message))
         missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
         return self._access.explain(node_id, *missing)
@@ -146,7 +166,10 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
     for operation in operations:
         if isinstance(operation, Put | Delete):
             written.add(operation.key)
-            yield from _need(Act.WRITE, operation.key)
+            if isinstance(operation, Put) and operation.key.startswith(JOBS):
+                yield from _need_of_job(Act.WRITE, operation.key, None if operation.lease else operation.value)
+            else:
+                yield from _need(Act.WRITE, operation.key)
         elif isinstance(operation, Range):
             yield from _need(Act.READ, operation.prefix, is_prefix=True)
         elif operation.key not in written:
@@ -155,6 +178,12 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
 
 def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
     """The permission for one key or prefix. A prefix needs all keys below its last dot or slash."""
+    if key.startswith(JOBS) and not (is_prefix and "/" not in key.removeprefix(JOBS)):
+        yield from _need_of_job(act, key, None)
+        return
+    if is_prefix and key and (JOBS.startswith(key) or key.startswith(JOBS)):  # the jobs of several functions
+        yield Act.READ, ANYTHING
+        return
     for locks in LOCKS:
         if key.startswith(locks):
             name, _, rest = key.removeprefix(locks).partition("/")
@@ -174,3 +203,41 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
         yield act, pattern_below(key)
     else:
         yield act, key
+
+
+def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
+    """Whoever may ask a function may read its jobs, and spawn, answer, cancel and retry them. The rest is for workers.
+
+    ``value`` is that of a put without a lease.
+    """
+    name, _, rest = key.removeprefix(JOBS).partition("/")
+    if not name:  # the list of functions, whose names the registry tells too
+        if act is Act.WRITE:
+            yield Act.ASK if value == b"" else Act.OFFER, rest or ANYTHING
+        return
+    if act is not Act.WRITE:
+        is_callers = True
+    elif value is None:
+        is_callers = rest.startswith(("live/job/", "ended/"))
+    elif rest.startswith("status/"):
+        is_callers = value.startswith(CALLERS_STATES)
+    else:
+        data = _data_name(key)
+        is_callers = rest.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
+    yield Act.ASK if is_callers else Act.OFFER, name
+
+
+def _data_name(key: str) -> str:
+    """What follows "~job/NAME/data/TOKEN/"; "" for another key."""
+    parts = key.split("/", 4)
+    return parts[4] if len(parts) == 5 and parts[2] == "data" else ""
+
+
+def from_caller(node_id: str, arguments: bytes) -> bytes:
+    """The arguments of a job as they are stored."""
+    return b"%s\n%s" % (node_id.encode(), arguments)
+
+
+def caller_of(stored: bytes) -> tuple[str, bytes]:
+    node_id, _, arguments = stored.partition(b"\n")
+    return node_id.decode(errors="replace"), arguments

@@ -1,0 +1,210 @@
+"""Jobs whose nodes are killed, cut off, drained or stopped, in the simulator."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+import zmesh
+from tests.testing.directed import directed
+from zmesh import JobState
+
+pytestmark = pytest.mark.computes
+
+
+async def nodes_of(mesh, *workers, **settings):
+    """The first node holds the store alone, and serves nothing."""
+    store = await mesh.node("store", **settings)
+    return [store] + [await mesh.node(name, voter=False, **settings) for name in workers]
+
+
+def serve(node, function):
+    return node.call(node.network.serve, function)
+
+
+def spawn(node, function, *arguments):
+    return node.call(node.network.remote(function).spawn, *arguments)
+
+
+async def until(node, job, state):
+    async def watch():
+        async for status in job.watch():
+            if status.state == state:
+                return status
+        raise AssertionError(f"{job} has ended as {status}")
+
+    return await node.call(watch)
+
+
+class Counting:
+    """A job of three steps that take a second each."""
+
+    def __init__(self):
+        self.begun, self.keys = [], set()
+
+    async def part(self, number: int, key: str, context: zmesh.Context) -> str:
+        self.begun.append((number, context.network.node_id))
+        self.keys.add((number, key))
+        await asyncio.sleep(1.0)
+        return context.network.node_id
+
+    @zmesh.function(durable=True)
+    async def count(self, context: zmesh.Context) -> list[str]:
+        return [await context.step(self.part, number, context.key(), context) for number in range(3)]
+
+
+async def counting_on(mesh, store, first, second):
+    """A job whose second step has just begun on ``first``."""
+    counting = Counting()
+    await serve(first, counting.count)
+    job = await spawn(store, counting.count)
+    await mesh.until(lambda: len(counting.begun) == 1, 5.0)
+    await serve(second, counting.count)
+    await mesh.until(lambda: len(counting.begun) == 2, 5.0)
+    return counting, job
+
+
+@directed
+async def test_a_killed_job_goes_on_without_repeating_a_recorded_step(mesh):
+    store, a, b = await nodes_of(mesh, "a", "b")
+    counting, job = await counting_on(mesh, store, a, b)
+    mesh.kill("a")
+    assert await mesh.until(lambda: len(counting.begun) == 3, 5.0) < 1.0
+    assert await store.call(job.result) == ["a", "b", "b"]
+    assert counting.begun == [(0, "a"), (1, "a"), (1, "b"), (2, "b")]
+    assert len(counting.keys) == len({key for _, key in counting.keys}) == 3
+    assert [step.node for step in await store.call(job.steps)] == ["a", "b", "b"]
+
+
+@directed
+async def test_a_frozen_worker_records_nothing_after_another_has_taken_its_job(mesh):
+    store, a, b = await nodes_of(mesh, "a", "b")
+    counting, job = await counting_on(mesh, store, a, b)
+    with mesh.paused("a"):
+        assert await store.call(job.result) == ["a", "b", "b"]
+    await asyncio.sleep(5.0)
+    assert (2, "a") not in counting.begun
+    assert await store.call(job.result) == ["a", "b", "b"]
+    await b.leave()
+    assert await store.call((await spawn(store, counting.count)).result) == ["a", "a", "a"]
+
+
+@pytest.mark.parametrize("way", ["drain", "leave", "close"])
+@directed
+async def test_a_node_hands_its_job_over_between_two_steps(mesh, way):
+    store, a, b = await nodes_of(mesh, "a", "b")
+    counting, job = await counting_on(mesh, store, a, b)
+    if way == "close":
+        await a.call(a.network.unregister_agent, a.network.registry.agents(node_id="a")[0].agent_id)
+    else:
+        assert not await (a.call(a.network.drain) if way == "drain" else a.leave())
+    assert await store.call(job.result) == ["a", "a", "b"]
+    assert len(counting.begun) == 3
+    if way == "drain":
+        await b.leave()
+        await a.call(a.network.set_maintenance, False)
+        assert await store.call((await spawn(store, counting.count)).result) == ["a", "a", "a"]
+
+
+@directed
+async def test_an_outage_of_the_store_cancels_no_job(mesh):
+    store, a = await nodes_of(mesh, "a")
+    counting = Counting()
+    await serve(a, counting.count)
+    job = await spawn(a, counting.count)
+    await mesh.until(lambda: counting.begun, 5.0)
+    mesh.kill("store")
+    await asyncio.sleep(2.0)
+    with pytest.raises(zmesh.MinorityPartition, match="cannot get the job"):
+        await spawn(a, counting.count)
+    await store.start()
+    assert await a.call(job.result) == ["a", "a", "a"]
+    assert len(counting.begun) == 3
+
+
+@directed
+async def test_a_job_that_keeps_killing_its_node_fails_and_its_neighbour_does_not(mesh):
+    store, a = await nodes_of(mesh, "a", durable_attempts=4)
+    deadly = []
+
+    @zmesh.function(durable=True)
+    async def work(is_deadly: bool) -> str:
+        await asyncio.sleep(0.2 if is_deadly else 1.0)
+        if is_deadly and len(deadly) < 4:
+            deadly.append(None)
+            await asyncio.Event().wait()
+        return "ended"
+
+    jobs = [await spawn(store, work, is_deadly) for is_deadly in (True, False)]
+    for number in range(4):
+        await serve(a, work)
+        await mesh.until(lambda number=number: len(deadly) > number, 10.0)
+        await a.start()
+    await serve(a, work)
+    with pytest.raises(zmesh.HandlerFailed, match="NodesLost: its node has ended or stood still 4 times"):
+        await store.call(jobs[0].result)
+    assert await store.call(jobs[1].result) == "ended"
+    await store.call(jobs[0].retry)
+    assert await store.call(jobs[0].result) == "ended"
+
+
+@directed
+async def test_a_question_and_a_sleep_outlast_any_number_of_crashes(mesh):
+    store, a = await nodes_of(mesh, "a", durable_attempts=2)
+
+    @zmesh.function(durable=True)
+    async def patient(context: zmesh.Context) -> int:
+        await context.sleep(6.0)
+        return await context.input("How many?", int)
+
+    job, began = await spawn(store, patient), mesh.now
+    for _ in range(4):
+        await serve(a, patient)
+        await asyncio.sleep(1.0)
+        await a.start()
+    await serve(a, patient)
+    await until(store, job, JobState.ASKING)
+    assert mesh.now - began < 7.0
+    mesh.kill("a")
+    await store.call(job.answer, 7)
+    await a.start()
+    await serve(a, patient)
+    assert await store.call(job.result) == 7
+
+
+@directed
+async def test_steps_are_known_by_their_arguments_in_any_order_and_children_are_spawned_once(mesh):
+    store, a = await nodes_of(mesh, "a")
+    calls, delays = Counter(), [{"x": 0.1, "y": 0.2}, {"x": 0.2, "y": 0.1}]
+
+    def upper(word: str) -> str:
+        calls[word] += 1
+        return word.upper()
+
+    @zmesh.function(durable=True)
+    def child() -> None:
+        calls["child"] += 1
+
+    @zmesh.function(durable=True)
+    async def both(context: zmesh.Context) -> list[str]:
+        async def branch(word, delay_s):
+            await asyncio.sleep(delay_s)
+            return await context.step(upper, word)
+
+        words = await asyncio.gather(*(branch(*each) for each in delays.pop().items()))
+        await (await context.network.remote(child).spawn()).result()
+        await context.step(upper, "late" if delays else "changed")
+        await asyncio.sleep(1.0)
+        return words
+
+    job = await spawn(store, both)
+    for function in (child, both):
+        await serve(a, function)
+    await asyncio.sleep(1.0)
+    await a.start()
+    for function in (child, both):
+        await serve(a, function)
+    assert await store.call(job.result) == ["X", "Y"]
+    assert calls == {"x": 1, "y": 1, "child": 1, "late": 1, "changed": 1}
+    (reason,) = a.incidents("job_steps_unused")
+    assert "1 recorded steps (upper)" in reason

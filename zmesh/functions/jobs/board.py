@@ -1,0 +1,117 @@
+"""``Board``: a copy of the statuses of one function's jobs, for lists and counts. It is kept only while it is used."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from zmesh.core.strong import KeyValue
+from zmesh.errors import NetworkError
+from zmesh.functions.jobs.ledger import Ledger
+from zmesh.functions.jobs.patience import follow
+from zmesh.functions.jobs.records import STATE_BY_MARK, JobCounts, JobState, JobStatus, read_record
+from zmesh.messaging.requests import without_deadline
+
+IDLE_S: Final = 150.0  # longer than Prometheus waits between two readings
+LAG_S: Final = 1.0  # for a change that this node knows of to arrive here too
+
+
+class Board:
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger, self._tasks = ledger, ledger.runtime.tasks
+        self._jobs: dict[str, KeyValue] = {}  # the oldest first
+        self._counts: Counter[bytes] = Counter()  # by the first byte of the status
+        self._revision = -1  # up to which it has all changes; -1 while it has none
+        self._changed = asyncio.Event()
+        self._is_used = False
+        self._keeping: asyncio.Task[None] | None = None
+
+    async def counts(self) -> JobCounts:
+        workers = await self._refresh()
+        numbers = {state.value: self._counts[mark] for mark, state in STATE_BY_MARK.items()}
+        if not workers:
+            numbers["queued"], numbers["running"] = numbers["queued"] + numbers["running"], 0
+        queued = self._statuses(iter(self._jobs.values()), JobState.QUEUED, None)
+        oldest = next(queued, None) if numbers["queued"] else None
+        return JobCounts(
+            function=self._ledger.function,
+            workers=workers,
+            obstacle=self._ledger.obstacle if numbers["queued"] or numbers["asking"] else "",
+            oldest_queued_ms=0 if oldest is None else oldest.created_ms,
+            **numbers,
+        )
+
+    async def newest(self, state: JobState | None, owner: str | None, before: float) -> Iterator[JobStatus]:
+        """Read the result before the next ``await``."""
+        await self._refresh()
+        earlier = (each for each in reversed(self._jobs.values()) if each.create_revision < before)
+        return self._statuses(earlier, state, owner)
+
+    def _statuses(self, items: Iterator[KeyValue], state: JobState | None, owner: str | None) -> Iterator[JobStatus]:
+        """Most of those that do not match are not decoded."""
+        states = (state, JobState.RUNNING) if state is JobState.QUEUED and self._ledger.obstacle else (state,)
+        marks = tuple(mark for mark, each in STATE_BY_MARK.items() if state is None or each in states)
+        needle = msgspec.msgpack.encode(owner) if owner else b""
+        for each in items:
+            if each.value.startswith(marks) and needle in each.value and (record := read_record(each.value)):
+                status = self._ledger.status_of(record, each)
+                if state in (None, status.state) and owner in (None, status.owner):
+                    yield status
+
+    async def _refresh(self) -> int:
+        """Returns the number of workers. Asking for it shows that the store answers, and that this node may read."""
+        self._is_used, needed = True, self._ledger.latest
+        while True:
+            workers = await self._ledger.count_workers()
+            if self._keeping is None or self._keeping.done():
+                with without_deadline():
+                    self._keeping = self._tasks.spawn(self._keep(), "list of jobs")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._ledger.runtime.patient(LAG_S)):
+                    while self._revision < needed:
+                        self._changed.clear()
+                        await self._changed.wait()
+            if self._revision >= 0:
+                return workers
+
+    async def _keep(self) -> None:
+        ledger = self._ledger
+        watching = asyncio.ensure_future(follow(ledger.store, ledger.keys.status, self._load, self._take))
+        try:
+            while self._is_used and not watching.done():
+                self._is_used = False
+                await asyncio.wait([watching], timeout=IDLE_S)
+            if watching.done():
+                with suppress(NetworkError):  # the next reader gets it from the store
+                    watching.result()
+        finally:
+            self._keeping, self._jobs, self._counts, self._revision = None, {}, Counter(), -1
+            watching.cancel()
+            await asyncio.gather(watching, return_exceptions=True)
+
+    async def _load(self) -> None:
+        items, revision = await self._ledger.store.items(self._ledger.keys.status, self._ledger.timeout_s)
+        items.sort(key=lambda each: each.create_revision)
+        self._jobs = {each.key: each for each in items}
+        self._counts, self._revision = Counter(each.value[:1] for each in items), revision
+        self._changed.set()
+
+    def _take(self, news: Sequence[KeyValue]) -> None:
+        for each in news:
+            known = self._jobs.get(each.key)
+            if each.mod_revision <= self._revision and (known is None or known.mod_revision >= each.mod_revision):
+                continue
+            if known is not None:
+                self._counts[known.value[:1]] -= 1
+            if each.version:
+                self._jobs[each.key] = each
+                self._counts[each.value[:1]] += 1
+            elif known is not None:
+                del self._jobs[each.key]
+        self._revision = max(self._revision, news[-1].mod_revision)
+        self._changed.set()

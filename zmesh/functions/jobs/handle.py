@@ -1,0 +1,169 @@
+"""``Job``: the handle of one job. It holds only names, so any process can make one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Any, Generic, TypeVar
+
+from msgspec.structs import replace
+
+from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, RequestTimeout, UnknownJob
+from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
+from zmesh.functions.jobs.ledger import Ledger
+from zmesh.functions.jobs.patience import patiently
+from zmesh.functions.jobs.records import JobState, JobStatus, JobStep, Record, checked_id, checked_size
+from zmesh.functions.jobs.run import current_scope
+from zmesh.functions.raising import Classes, own_error
+from zmesh.model import check_timeout
+from zmesh.state.strong.guard import JOB_ARGUMENTS, caller_of
+
+R = TypeVar("R")
+
+
+class Job(Generic[R]):
+    """A job of the mesh, from ``Remote.spawn`` or ``Remote.job``. It goes on without this object and its process.
+
+    All methods raise ``UnknownJob``, ``Refused`` and ``NotJoined``. While the strong store cannot be used, ``watch``
+    and ``result`` wait, and the others raise ``MinorityPartition``.
+    """
+
+    def __init__(
+        self,
+        ledger_of: Callable[[str], Awaitable[Ledger]],
+        function: str,
+        job_id: str,
+        read: Callable[[bytes], R],
+        raises: Classes = (),
+        *,
+        is_new: bool = False,
+    ) -> None:
+        self.function = function  # the name of its function
+        self.id = checked_id(job_id)  # by which any process finds it
+        self.is_new = is_new  # whether the call that has returned this object has stored the job
+        self._ledger_of, self._read, self._raises = ledger_of, read, raises
+
+    async def status(self) -> JobStatus:
+        """How far the job is now."""
+        ledger = await self._ledger_of(self.function)
+        return ledger.status_of(*await ledger.read(self.id))
+
+    async def watch(self) -> AsyncGenerator[JobStatus]:
+        """Yield the status now, and each new one, until the job has ended. A slow reader misses some."""
+        ledger, last = await self._ledger_of(self.function), None
+        async with aclosing(ledger.changes(self.id)) as changes:
+            async for record, found in changes:
+                status = ledger.status_of(record, found)
+                if last is None or replace(last, changed_ms=status.changed_ms) != status:
+                    yield (last := status)
+                if status.has_ended:
+                    return
+
+    async def result(self, timeout_s: float | None = None) -> R:
+        """Wait for the end of the job, and return what its function has returned.
+
+        Raises ``JobCancelled``, the errors in the function's ``raises``, ``HandlerFailed`` for all others, and
+        ``RequestTimeout``, after which the job goes on. A job that waits here for another one holds no worker's place.
+        """
+        return self._read(await self._outcome(timeout_s))
+
+    async def result_json(self, timeout_s: float | None = None) -> bytes:
+        """``result`` as JSON, for callers that do not know its type."""
+        return _as_json(await self._outcome(timeout_s))
+
+    async def _outcome(self, timeout_s: float | None) -> bytes:
+        check_timeout(timeout_s)
+        ledger, scope = await self._ledger_of(self.function), current_scope()
+        if scope is None:
+            record = await self._end(ledger, timeout_s)
+        else:
+            async with scope.run.aside(scope):
+                record = await self._end(ledger, timeout_s)
+        if record.state is JobState.CANCELLED:
+            raise JobCancelled(f"the job {self.id!r} of {self.function} was cancelled")
+        if record.state is JobState.FAILED:
+            raise self._error_of(record)
+        if (found := await patiently(ledger.store.value, ledger.keys.result + record.token)) is None:
+            raise UnknownJob(f"the job {self.id!r} of {self.function} is done, and has just been removed as too old")
+        return found.value
+
+    async def _end(self, ledger: Ledger, timeout_s: float | None) -> Record:
+        record = None
+        if timeout_s is not None and timeout_s < ledger.timeout_s:  # a job that has ended gives its result in any case
+            record, _ = await ledger.read(self.id)
+            if record.has_ended:
+                return record
+        try:
+            async with asyncio.timeout(timeout_s), aclosing(ledger.changes(self.id)) as changes:
+                async for record, _ in changes:
+                    if record.has_ended:
+                        return record
+        except TimeoutError:
+            pass
+        why = ledger.store.absence or ("the strong store has not answered" if record is None else ledger.obstacle)
+        if not why and record is not None:
+            why = f"it asks {record.question!r:.200}" if record.question else f"it is {record.state}"
+        raise RequestTimeout(f"the job {self.id!r} of {self.function} has not ended within {timeout_s:g} s: {why}")
+
+    def _error_of(self, record: Record) -> Exception:
+        failure = HandlerFailed(record.error_type, record.error_text, is_expected=record.details is not None)
+        failure.details = record.details or b""
+        text = f"the job {self.id!r} of {self.function} has failed with {record.error_type}: {record.error_text}"
+        failure.args = (text.removesuffix(": "),)
+        return own_error(failure, self._raises)
+
+    async def steps(self) -> list[JobStep]:
+        """The last 100 recorded steps, in the order in which they began. They are listed after the end, too."""
+        return await (await self._ledger_of(self.function)).steps(self.id)
+
+    async def arguments_json(self) -> bytes | None:
+        """The arguments as a JSON object; None once the job is done, since they are deleted then."""
+        ledger = await self._ledger_of(self.function)
+        record, _ = await ledger.read(self.id)
+        if (stored := await ledger.value(ledger.keys.data(record) + JOB_ARGUMENTS)) is None:
+            return None
+        _, arguments = caller_of(stored)
+        return _as_json(arguments or b"{}", is_json=is_json(arguments))
+
+    async def answer(self, value: object, *, question_id: str | None = None) -> None:
+        """Answer the job's question. With ``question_id`` from its status, no other question gets this answer.
+
+        The first answer counts. Raises ``WrongJobState`` if none is open, and ``InvalidArguments`` if the answer does
+        not fit its type. If no worker can check that now, the answer is stored, and the job may ask again.
+        """
+        try:
+            data = write(value)
+        except Mismatch as error:
+            raise InvalidArguments(f"this answer cannot be sent: {error}") from None
+        await self._answer(data, question_id)
+
+    async def answer_json(self, data: bytes, *, question_id: str | None = None) -> None:
+        """``answer``, with a value in JSON."""
+        try:
+            text = write(reader_of(Any).read(data, as_json=True), as_json=True)
+        except Mismatch as error:
+            raise InvalidArguments(f"this answer is not JSON: {error}") from None
+        await self._answer(b"\n" + text, question_id)  # a digit alone would be MessagePack
+
+    async def _answer(self, data: bytes, question_id: str | None) -> None:
+        ledger = await self._ledger_of(self.function)
+        await ledger.answer(self.id, checked_size(data, "this answer"), question_id)
+
+    async def cancel(self) -> bool:
+        """End the job, and cancel its function wherever it runs. Returns False if it had ended already."""
+        return await (await self._ledger_of(self.function)).cancel(self.id)
+
+    async def retry(self) -> None:
+        """Continue a failed or cancelled job from its recorded steps. Raises ``WrongJobState`` for any other."""
+        await (await self._ledger_of(self.function)).retry(self.id)
+
+    def __repr__(self) -> str:
+        return f"Job({self.function!r}, {self.id!r})"
+
+
+def _as_json(data: bytes, *, is_json: bool = False) -> bytes:
+    try:
+        return as_json(data, is_json=is_json)
+    except Mismatch as error:
+        raise HandlerFailed("TypeError", f"this value has no form in JSON: {error}") from None

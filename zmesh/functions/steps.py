@@ -1,0 +1,79 @@
+"""``Step``: a call that a job records. It is known by its name and its arguments, and never by its position."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from zmesh.errors import UsageError
+from zmesh.functions.encoding import Mismatch, Reader, write, write_in_order
+from zmesh.functions.signatures import ContextParameter, result_reader
+from zmesh.messaging.handlers import is_coroutine_function
+
+_KNOWN: Final = WeakKeyDictionary[object, tuple[Reader, bool]]()
+
+
+class RemoteFunction:
+    """The base of remotes, which know their own name and result."""
+
+    name: str
+    _read: Callable[[bytes], Any]
+
+
+class Step:
+    """Raises ``UsageError`` for a function that cannot be a step."""
+
+    __slots__ = ("_args", "_kwargs", "_read", "call", "is_plain", "name")
+
+    def __init__(self, work: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        while type(work) is partial:
+            work, args, kwargs = work.func, (*work.args, *args), work.keywords | kwargs
+        if not callable(work):
+            if inspect.iscoroutine(work):
+                work.close()
+            raise UsageError(f"a step is a function with its arguments, as in step(search, topic), not {work!r:.100}")
+        self.call, self._args, self._kwargs = partial(work, *args, **kwargs), args, kwargs
+        self._read: Callable[[bytes], Any]
+        if isinstance(work, RemoteFunction):
+            self.name, self._read, self.is_plain = work.name, work._read, False
+            return
+        self.name = getattr(work, "__name__", type(work).__name__)
+        if self.name == "<lambda>":
+            raise UsageError(
+                "a step is known by its name and arguments, and a lambda hides both: write step(search, topic) for "
+                "step(lambda: search(topic))"
+            )
+        function = getattr(work, "__func__", work)
+        if (known := _KNOWN.get(function) if inspect.isfunction(function) else None) is None:
+            known = result_reader(work, f"the step {self.name}"), not is_coroutine_function(work)
+            if inspect.isfunction(function):
+                _KNOWN[function] = known
+        self._read, self.is_plain = known[0].read, known[1]
+
+    @property
+    def identity(self) -> bytes:
+        """Equal for equal calls, in any process."""
+        args = [None if isinstance(each, ContextParameter) else each for each in self._args]
+        kwargs = {name: each for name, each in self._kwargs.items() if not isinstance(each, ContextParameter)}
+        try:
+            return write_in_order((self.name, args, kwargs))
+        except Mismatch as error:
+            raise UsageError(
+                f"the step {self.name} is known by its arguments, but {error}. Let its function get clients and "
+                "connections from a global or from self"
+            ) from None
+
+    def write(self, result: object) -> bytes:
+        try:
+            return write(result)
+        except Mismatch as error:
+            raise TypeError(f"the result of the step {self.name} cannot be recorded: {error}") from None
+
+    def read(self, data: bytes) -> Any:
+        try:
+            return self._read(data)
+        except Mismatch as error:
+            raise TypeError(f"the result of the step {self.name} does not fit its annotation: {error}") from None
