@@ -42,7 +42,9 @@ TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
         "A node of the mesh": "AgentNetwork NetworkConfig Timings run event_loop_name NetworkInfo Statistics "
         "Durations NodeActivity Unfinished AuthorityMember NearbyMesh JoinRequest Incident IncidentKind",
         "Functions": "FunctionInfo pack unpack",
-        "Functions without asyncio": "connect BlockingClient BlockingRemote BlockingRemoteStream BlockingNamedRemote",
+        "Jobs": "Job JobStatus JobState JobStep Jobs JobCounts",
+        "Functions without asyncio": "connect BlockingClient BlockingRemote BlockingRemoteStream BlockingNamedRemote "
+        "BlockingJob",
         "Agents and messages": "Agent AgentMessage Capability Choice MessagePriority MessageType Overflow HealthCheck "
         "Receipt MessageState Retention MissedMessages",
         "Requests and streams": "RequestOptions Stream Progress resumable without_deadline",
@@ -100,7 +102,7 @@ PATTERNS_FIRST: Final = ("lazy_pirate", "shared_client", "paranoid_pirate", "pip
 
 # Classes that users do not make: how they are made is no part of the API.
 GIVEN: Final = (
-    "BlockingClient BlockingNamedRemote BlockingRemote BlockingRemoteStream "
+    "BlockingClient BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream Job Jobs "
     "Agent Authority BlockingHandle BlockingService BroadcastSigner Clock Coordination CoroutineProcess Disk DiskFile "
     "Document Election Host Identity IdentityLock JoinRequest KeyedAgents LineBox Listener Lock NamedListener Place "
     "Registry Rulings Shared Singleton State StatementSigner StoppableHandle Stream StrongValue Transaction "
