@@ -16,6 +16,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from zmesh.errors import ExpectedError, InvalidArguments, MessageTooLarge
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions, Route, answer_route
 from zmesh.messaging.requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, UNKNOWN_AGENT
@@ -117,110 +119,96 @@ class EagerStarter:
         # All handlers begin with this context, and not with that of another handler, which may have started them.
         self._context = contextvars.copy_context()
         self._context.run(OVERDRAWN.set, 0)
-        self._spare: SpareTask | None = None
-        self._running: dict[asyncio.Task[None], None] = {}  # in order: a simulation repeats itself
+        self._spare: tuple[asyncio.Task[None], _TaskBody, contextvars.Context] | None = None
         self.call_soon = loop.call_soon
         self.is_closing = False  # the node leaves: handlers that are cancelled now have not failed
 
     def step(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-        """Run a coroutine until it ends or waits. If it waits, returns the task that continues it."""
-        spare = self._spare
-        if spare is None or spare.task.done():
-            spare = self._spare = SpareTask(self._loop, self._context)
-        _enter_task(self._loop, spare.task)
+        """Run a coroutine until it ends or waits. If it waits, returns the task that continues it.
+
+        The caller keeps that task until it has ended.
+        """
+        loop, spare = self._loop, self._spare
+        if spare is None or spare[0].done():
+            body, context = _TaskBody(), self._context.copy()
+            body.send = body.begin
+            task = loop.create_task(body, context=context)
+            self._spare = task, body, context
+        else:
+            task, body, context = spare
+        _enter_task(loop, task)
         try:
-            yielded = spare.context.run(coroutine.send, None)
+            body.yielded = context.run(coroutine.send, None)
         except StopIteration:
-            if spare.task.cancelling() or spare.context != spare.pristine:
+            if task.cancelling() or context != self._context:  # while no variable is set, that compares two pointers
                 # The coroutine cancelled its task, or set context variables. The next handler needs another spare task.
                 self._spare = None
-                spare.task.cancel()
+                task.cancel()
             return None
         finally:
-            _leave_task(self._loop, spare.task)
-        self._spare = None
-        self._running[spare.task] = None
-        spare.task.add_done_callback(self._running.pop)
-        spare.carrier.take_over(coroutine, yielded)
-        return spare.task
+            _leave_task(loop, task)
+        self._spare, body.coroutine = None, coroutine
+        if body.handoff is not None and not body.handoff.done():
+            body.handoff.set_result(None)
+        return task
 
-    async def close(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Cancel the handlers that still wait, except ``sparing``, which has called this and waits for it."""
+    async def close(self, sparing: asyncio.Task[Any] | None, running: Iterable[asyncio.Task[None]] = ()) -> None:
+        """Cancel the ``running`` handlers, and the spare task unless it is ``sparing``, and wait for them."""
         self.is_closing = True
-        tasks = [*self._running, *([self._spare.task] if self._spare is not None else [])]
+        tasks = [*running, *([self._spare[0]] if self._spare is not None and self._spare[0] is not sparing else [])]
         self._spare = None
-        tasks = [task for task in tasks if task is not sparing]
         for task in tasks:
             task.cancel()
         if tasks:
             _, late = await asyncio.wait(tasks, timeout=CANCEL_PATIENCE_S)
-            for task in late:  # a second call does not wait for them again
-                task.remove_done_callback(self._running.pop)
-                self._running.pop(task, None)
             if late:
                 logger.warning(
                     "%d handlers still run although they were cancelled; the node leaves without waiting", len(late)
                 )
 
 
-class SpareTask:
-    """A task that waits to take over a coroutine that was started without one."""
-
-    __slots__ = ("carrier", "context", "pristine", "task")
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, context: contextvars.Context) -> None:
-        self.carrier = _TaskBody(loop)
-        self.context = context.copy()
-        self.pristine = self.context.copy()  # while no variable is set, comparing the two costs two pointers
-        self.task = loop.create_task(self.carrier, context=self.context)
-
-
-class _TaskBody(Coroutine[Any, Any, None]):
+class _TaskBody(msgspec.Struct, eq=False):
     """The body of a spare task: it continues a coroutine that was started outside the task, from where it waits.
 
     This is a class and not an ``async def``, because a task that is cancelled before its first step throws into a
     coroutine that has not begun. Nothing could catch that, and the handler would be dropped silently.
     """
 
-    __slots__ = ("_coroutine", "_handoff", "_is_yielded", "_yielded")
+    send: Any = None  # the task calls it for each step: first ``begin``, and then the coroutine's own
+    coroutine: Coroutine[Any, Any, None] | None = None
+    yielded: Any = None  # by the coroutine, until the task has received it
+    handoff: asyncio.Future[None] | None = None  # the task waits for it if it runs before it has a coroutine
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._handoff: asyncio.Future[None] = loop.create_future()
-        self._coroutine: Coroutine[Any, Any, None] | None = None
-        self._yielded: Any = None
-        self._is_yielded = True  # whether the task has received what the coroutine yielded last
-
-    def take_over(self, coroutine: Coroutine[Any, Any, None], yielded: object) -> None:
-        """Continue ``coroutine``, which has just yielded ``yielded``."""
-        self._coroutine, self._yielded, self._is_yielded = coroutine, yielded, False
-        if not self._handoff.done():
-            self._handoff.set_result(None)
-
-    def send(self, value: None) -> object:
-        """Run one step of the task."""
-        if self._coroutine is None:
-            self._handoff._asyncio_future_blocking = True
-            return self._handoff
-        if not self._is_yielded:
-            self._is_yielded = True
-            return self._yielded
-        return self._coroutine.send(value)
+    def begin(self, _value: None) -> object:
+        coroutine = self.coroutine
+        if coroutine is None:
+            self.handoff = asyncio.get_running_loop().create_future()
+            self.handoff._asyncio_future_blocking = True
+            return self.handoff
+        self.send = coroutine.send
+        yielded, self.yielded = self.yielded, None
+        if yielded is None and self.handoff is not None:
+            return coroutine.send(None)  # the handoff has let the loop take a turn, which is all that it asks for
+        return yielded
 
     def throw(self, error: Any, value: Any = None, traceback: Any = None) -> object:
         """Throw the cancellation of the task, or the error of what it waited for, into the coroutine."""
-        if self._coroutine is None:
+        coroutine = self.coroutine
+        if coroutine is None:
+            self.send = None
             raise error
-        if not self._is_yielded and self._yielded is not None and self._yielded.cancel():
+        self.send = coroutine.send
+        yielded, self.yielded = self.yielded, None
+        if yielded is not None and yielded.cancel():
             # The task was cancelled before it took over. As in any task, what the coroutine waits for is cancelled
             # first.
-            return self.send(None)
-        self._is_yielded = True
-        return self._coroutine.throw(error)
+            return yielded
+        return coroutine.throw(error)
 
     def close(self) -> None:
         """Close the coroutine, because the task was garbage collected."""
-        if self._coroutine is not None:
-            self._coroutine.close()
+        if self.coroutine is not None:
+            self.coroutine.close()
 
     def __await__(self) -> Generator[Any, Any, None]:
         raise TypeError("the body of a spare task cannot be awaited")

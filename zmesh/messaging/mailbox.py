@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from copy import copy
 from functools import partial
 from math import inf
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -96,7 +96,6 @@ class Mailbox:
         self.delivered = 0  # messages received
         self._waiting = 0  # handlers that continue as tasks
         self._in_hand = terms.in_hand
-        self._lent: dict[tuple[Origin | None, int], None] = {}  # messages being handled whose credit was returned early
         self._held_bytes = 0  # link credit that the other messages being handled use
         self.drops = terms.overflow is not BLOCK  # then published and local messages come with the creditor ``FREE``
         self._free_bytes = 0  # of messages being handled that use no credit, because this mailbox drops
@@ -104,6 +103,8 @@ class Mailbox:
         self._progress_at: float | None = None  # set by ``review``, and reset when a handler returns
         self._is_busy = False  # no more handlers may start
         self._is_shared = False
+        self._on_turn: Callable[[], None] | None = None
+        self._is_start_due = False  # of the backlog, in the next turn of the loop
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
         self._answers = ResponseSender(agent_id, lambda: self._waiting + self.backlog.load, most_bytes)
@@ -126,6 +127,22 @@ class Mailbox:
     def queued(self) -> int:
         """How many messages wait for a handler, or to be read."""
         return self.backlog.queued
+
+    @property
+    def is_occupied(self) -> bool:
+        """Whether a new message would have to wait."""
+        if self.backlog:
+            return True
+        return self._is_busy if self._handler is not None else all(reader.done() for reader in self._readers)
+
+    def call_at_next_turn(self, callback: Callable[[], None]) -> None:
+        """Call back once, when a reader asks for a message or a handler that has waited returns."""
+        self._on_turn = callback
+
+    def _tell_turn(self) -> None:
+        callback, self._on_turn = self._on_turn, None
+        if callback is not None:
+            callback()
 
     def place_of(self, origin: Origin, number: int) -> str:
         """Where in this mailbox a message is, in words; empty for a message that is not here or was handled."""
@@ -161,16 +178,13 @@ class Mailbox:
         in_hand = 0
         self._current = batch
         begin = self._run if batch.answers_to is None else self._answer
-        if is_traced := self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
+        if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
         if batch.deadline is not None and batch.answers_to is None:
             batch.messages = self._failures.in_time(batch.messages, batch.deadline, self.clock)
-        while (task := self._starter.step(handling := begin(batch))) is not None:
-            waiting = cast("Any", handling).cr_await if is_traced else handling
-            message = inspect.getcoroutinelocals(waiting)["message"]
-            self._handlers.began(task, message, batch.answers_to)
-            batch.turn += 1
-            in_hand += self._hold(batch, message)
+        while (task := self._starter.step(begin(batch, work := RunningHandler(batch.answers_to)))) is not None:
+            work.task = task
+            in_hand += self._hold(batch, work)
             if self._is_busy and not self.closed:
                 self._current = None
                 self.backlog.put_back(batch)
@@ -183,32 +197,33 @@ class Mailbox:
             self._review(batch)
         return in_hand
 
-    def _hold(self, batch: Batch, message: ReceivedMessage) -> int:
-        """Count a message whose handler waits. Returns 1 if the message keeps its credit, else 0.
+    def _hold(self, batch: Batch, work: RunningHandler) -> int:
+        """Count the handler that has just begun to wait. Returns 1 if its message keeps its credit, else 0.
 
         Other agents of this node need the credit of the link too. So it is returned early, for as many messages as
         there is room for in the ``ParkedBytes``. After that, an agent may hold some of the credit that is left, and
         must finish messages before it starts others.
         """
+        self._handlers.began(work)
         self._waiting += 1
-        is_lent = (batch.is_of_link or self._is_shared) and self._in_hand.park(batch.creditor, batch.share)
-        if is_lent:
-            self._lent[message._origin, message._number] = None
+        if (batch.is_of_link or self._is_shared) and self._in_hand.park(batch.creditor, batch.share):
+            work.is_lent = True
         elif batch.is_of_link:
             self._held_bytes += batch.share
             self._in_hand.hold(batch.creditor, batch.share)
         elif batch.creditor is FREE:
             self._free_bytes += batch.share
         self._is_busy = self._has_enough(batch)
-        return 0 if is_lent else 1
+        return 0 if work.is_lent else 1
 
-    def _release(self, batch: Batch, message: ReceivedMessage) -> None:
-        """Release what a message has held, because its handler has returned."""
+    def _finished(self, batch: Batch, work: RunningHandler) -> None:
+        """Release what a message has held whose handler had waited, and start the next waiting message."""
+        self._handlers.ended(work)
+        if self._watched:
+            self._watched.ended(work.message)
         self._waiting -= 1
         self._progress_at = None
-        key = (message._origin, message._number)
-        if key in self._lent:
-            del self._lent[key]
+        if work.is_lent:
             self._in_hand.free(batch.creditor, batch.share)
         else:
             if batch.is_of_link:
@@ -217,7 +232,13 @@ class Mailbox:
             elif batch.creditor is FREE:
                 self._free_bytes -= batch.share
             self.backlog.return_credit(batch, 1)
-        self._is_busy = self._has_enough(batch)
+        if self._is_busy:
+            self._is_busy = self._has_enough(batch)
+        if not self._is_start_due and self.backlog:
+            self._is_start_due = True
+            self._starter.call_soon(self._start_backlog)
+        if self._on_turn is not None:
+            self._tell_turn()
 
     def _has_enough(self, batch: Batch) -> bool:
         """Whether a handler must return before another may start. The next message is taken to be as large as this."""
@@ -232,76 +253,84 @@ class Mailbox:
         origin, find, numbers = batch.origin, self._handlers.find, range(batch.first, batch.end - batch.left)
         self._watched.review(origin, numbers, lambda number: find(origin, number) is not None)
 
-    async def _trace(self, begin: Callable[[Batch], Coroutine[Any, Any, None]], batch: Batch) -> None:
+    async def _trace(
+        self, begin: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]], batch: Batch, work: RunningHandler
+    ) -> None:
         """Run ``begin``, which is ``_run`` or ``_answer``, in the trace of each message, and with its span."""
         if batch.trace and (scope := self._tracing.without_spans(batch.trace)) is not None:
             with scope:
-                await begin(batch)
+                await begin(batch, work)
             return
-        turn = batch.turn
         for message in batch.messages:
             batch.take_alone(message)
             with self._tracing.handling(message, is_request=batch.answers_to is not None and not batch.is_durable):
-                await begin(batch)
-            if batch.turn != turn:
+                await begin(batch, work)
+            if work.task is not None:
                 return
 
-    async def _run(self, batch: Batch) -> None:
+    async def _run(self, batch: Batch, work: RunningHandler) -> None:
         """Handle the messages of a batch, one after the other.
 
         If a handler waits, this coroutine becomes the task of that handler alone, and another one continues with the
-        batch: then ``batch.turn`` has changed.
+        batch: then ``work`` has a task.
         """
-        handler, always_awaitable, turn = self._handler, self._always_awaitable, batch.turn
+        handler, always_awaitable = self._handler, self._always_awaitable
         if handler is None:
             return
         for message in batch.messages:
             try:
                 result = handler(message)
                 if always_awaitable or (result is not None and inspect.isawaitable(result)):
+                    work.message = message
                     result = await result  # type: ignore[misc]  # awaitable, as just seen
                 if result is not None:
                     check_no_answer(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._stopped(batch, message, error, turn)
+                self._stopped(batch, message, error, work)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._raised(batch, message, error, turn)
-            if batch.turn != turn:
-                self._finished(batch, message)
+                self._raised(batch, message, error, work)
+            if work.task is not None:
+                self._finished(batch, work)
                 return
 
-    async def _answer(self, batch: Batch) -> None:  # noqa: C901  # one more call would slow every request
+    async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
         """Like ``_run``, for a batch of requests: skip those that were given up, and send the answers."""
-        handler, answers_to, turn, deadline = self._handler, batch.answers_to, batch.turn, batch.deadline
+        handler, answers_to, deadline = self._handler, batch.answers_to, batch.deadline
         if handler is None or answers_to is None:
             return
         message, always_awaitable, answer = None, self._always_awaitable, self._answers.answer
+        clock, in_time_until = self.clock, -inf if batch.is_stream else inf if deadline is None else deadline
         token = DEADLINE.set(deadline) if always_awaitable else None  # once for the batch
         try:
-            for message in self._failures.admitted(batch, self.clock):
+            for request in batch.messages:
+                request._deadline, now = deadline, clock()
+                is_usual = batch.cancelled is None and batch.lost is None and batch.response_options is None
+                if not ((is_usual and now <= in_time_until) or self._failures.admit(batch, request, now)):
+                    continue
+                message = work.message = request
                 try:
                     result: Any = handler(message)
                     if always_awaitable:
                         result = await result
                     if batch.is_stream or (type(result) is not bytes and result is not None):
-                        result = await self._complete(batch, answers_to, message, result, turn)
-                    if not batch.is_stream and (batch.turn == turn or self._handlers.wants_answer(message)):
+                        result = await self._complete(batch, answers_to, message, result, work)
+                    if not batch.is_stream and not work.is_orphan:
                         answer(answers_to, message, result)
                 except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                    self._stopped(batch, message, error, turn)
+                    self._stopped(batch, message, error, work)
                 except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                    self._raised(batch, message, error, turn)
-                if batch.turn != turn:
-                    self._finished(batch, message)
+                    self._raised(batch, message, error, work)
+                if work.task is not None:
+                    self._finished(batch, work)
                     return
         finally:
-            if token is not None and batch.turn == turn:  # else the context is that of one handler alone
+            if token is not None and work.task is None:  # else the context is that of one handler alone
                 DEADLINE.reset(token)
-        if message is not None and deadline is not None and self.clock() > deadline:
+        if message is not None and deadline is not None and clock() > deadline:
             self.failures.answered_late()  # its handler has never waited, so nothing could cancel it
 
     async def _complete(
-        self, batch: Batch, answers_to: Outbox, message: ReceivedMessage, result: Any, turn: int
+        self, batch: Batch, answers_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
     ) -> Any:
         """Await what a plain function has returned, and send the items of a stream, or return them joined."""
         token = DEADLINE.set(batch.deadline)
@@ -312,19 +341,11 @@ class Mailbox:
                 return await self._answers.stream(answers_to, message, result)
             return await joined_items(result, self._most_bytes) if is_streamed(result) else result
         finally:
-            if batch.turn == turn:
+            if work.task is None:
                 DEADLINE.reset(token)
 
-    def _finished(self, batch: Batch, message: ReceivedMessage) -> None:
-        """Release the credit of a message whose handler had waited, and start the next waiting message."""
-        self._handlers.ended(message)
-        if self._watched:
-            self._watched.ended(message)
-        self._release(batch, message)
-        if self.backlog:
-            self._starter.call_soon(self._start_backlog)
-
     def _start_backlog(self) -> None:
+        self._is_start_due = False
         while self.backlog and not self._is_busy and not self.closed and self._handler is not None:
             batch = self.backlog.take()
             before, in_hand = batch.left, 0
@@ -343,20 +364,20 @@ class Mailbox:
             if batch.deadline is not None and now > batch.deadline:
                 self._failures.expired(batch)
             else:
-                list(self._failures.admitted(batch, self.clock))  # none is admitted, and each is reported
+                for message in batch.messages:
+                    self._failures.admit(batch, message, now)  # none is admitted, and each is reported
             self._remove(batch, count)
         if self._progress_at is None or not (self._waiting and self.backlog):
             self._progress_at = now
         return now - self._progress_at
 
-    def _work_stopped(self, batch: Batch, message: ReceivedMessage, turn: int) -> RunningHandler | None:
-        """Return the handler that has just ended, if it was cancelled on purpose."""
-        work = self._handlers.find(message._origin, message._number) if batch.turn != turn else None
-        return work if work is not None and (work.is_given_up or self._starter.is_closing) else None
+    def _was_stopped(self, work: RunningHandler) -> bool:
+        """Whether the handler that has just ended was cancelled on purpose."""
+        return work.task is not None and (work.is_given_up or self._starter.is_closing)
 
-    def _raised(self, batch: Batch, message: ReceivedMessage, error: BaseException, turn: int) -> None:
+    def _raised(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
         """Report what a handler raised. Its requester does not hear of errors that it raised after it was cancelled."""
-        if (work := self._work_stopped(batch, message, turn)) is None:
+        if not self._was_stopped(work):
             self._failures.failed(batch, message, error)
         else:
             logger.error(
@@ -367,17 +388,16 @@ class Mailbox:
             )
             self._failures.cancelled(batch, message, work)
 
-    def _stopped(self, batch: Batch, message: ReceivedMessage, error: BaseException, turn: int) -> None:
+    def _stopped(self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler) -> None:
         """Handle the cancellation of a handler, or of something that it awaited, or the end of the program."""
         if isinstance(error, GeneratorExit):  # its event loop has ended, so nothing can be sent
             raise error
-        work = self._work_stopped(batch, message, turn)
-        if work is not None and isinstance(error, asyncio.CancelledError):
+        if self._was_stopped(work) and isinstance(error, asyncio.CancelledError):
             self._failures.cancelled(batch, message, work)
         else:
             self._failures.failed(batch, message, error)
-        if batch.turn != turn:
-            self._finished(batch, message)
+        if work.task is not None:
+            self._finished(batch, work)
             raise error
         if not isinstance(error, asyncio.CancelledError):
             raise error
@@ -431,6 +451,7 @@ class Mailbox:
     async def next_message(self) -> AgentMessage | None:
         """The next message for an iterating reader; None once the agent is closed."""
         self._readings.finish()
+        self._tell_turn()
         while True:
             while self.backlog:
                 batch = self.backlog.first()
@@ -539,7 +560,6 @@ class Batch(msgspec.Struct, gc=False):
     end: int = 0  # the number after the last
     priority: int = 1
     parked: bool = False  # its credit was given back, and it counts in the ``ParkedBytes``
-    turn: int = 0  # grows when a handler waits and the rest of the batch goes on without it
     cancelled: dict[int, None] | None = None  # requests that were given up before a handler had begun
     is_stream: bool = False  # these requests are for streams
     response_options: dict[int, ResponseOptions] | None = None  # by request
@@ -922,16 +942,6 @@ class FailureReporter:
         self._failures.given_up(message._deadline)
         self._refuse_request(message, batch.answers_to, REFUSED if work.is_refused else CANCELLED, work.reason)
 
-    def admitted(self, batch: Batch, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
-        """The requests of a batch that are to be handled. Each is checked when its turn comes."""
-        deadline = batch.deadline
-        in_time_until = -inf if batch.is_stream else inf if deadline is None else deadline
-        for message in batch.messages:
-            message._deadline, now = deadline, clock()
-            is_usual = batch.cancelled is None and batch.lost is None and batch.response_options is None
-            if (is_usual and now <= in_time_until) or self.admit(batch, message, now):
-                yield message
-
     def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
         """Whether to handle this request. If not, note the loss and tell the requester why."""
         deadline = message._deadline = batch.deadline
@@ -1031,29 +1041,42 @@ class RunningHandlers:
         self.starter, self.alarms = starter, alarms
         self.clock = clock
         self._mailboxes = mailboxes
-        self._works: dict[tuple[Origin | None, int], RunningHandler] = {}
+        self._running: dict[RunningHandler, None] = {}  # in order: a simulation repeats itself
+        self._works: dict[tuple[Origin | None, int], RunningHandler] = {}  # a published message may have several more
         self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}  # their requesters want PROGRESS records
         self._earliest_deadline = inf  # no handler has an earlier deadline
         self._earliest_progress = inf  # no PROGRESS record is due earlier
 
-    def began(self, task: asyncio.Task[Any], message: ReceivedMessage, answers_to: Outbox | None) -> None:
-        """Add the handler of a message, which waits and continues as ``task``."""
-        work = self._works[message._origin, message._number] = RunningHandler(task, message, answers_to)
+    def began(self, work: RunningHandler) -> None:
+        """Add a handler, which waits and continues as a task."""
+        message = work.message
+        self._running[work] = None
+        work.key = key = message._origin, message._number
+        self._works[key] = work
+        if work.answers_to is None:
+            return
         if message._response_options is not None:
             self.watch(work)
         if message._deadline is not None and message._deadline < self._earliest_deadline:
             self._earliest_deadline = message._deadline
             self.alarms.stir()
 
-    def ended(self, message: ReceivedMessage) -> RunningHandler | None:
-        """Remove the handler of a message, which has returned."""
-        key = (message._origin, message._number)
-        self.watched.pop(key, None)
-        return self._works.pop(key, None)
+    def ended(self, work: RunningHandler) -> None:
+        """Remove a handler that has returned."""
+        self._running.pop(work, None)
+        self._works.pop(work.key, None)
+        if self.watched:
+            self.watched.pop(work.key, None)
 
     def find(self, origin: Origin | None, number: int) -> RunningHandler | None:
         """The handler that works on a message, if one has begun and waits."""
         return self._works.get((origin, number))
+
+    async def close(self, sparing: asyncio.Task[Any] | None) -> None:
+        """Cancel all handlers except that of the task ``sparing``. A second call does not wait for them again."""
+        tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
+        self._running = {work: None for work in self._running if work.task is sparing}
+        await self.starter.close(sparing, tasks)
 
     # -- records about requests --------------------------------------------------------------------------------------
 
@@ -1097,7 +1120,7 @@ class RunningHandlers:
 
     def _give_up(self, work: RunningHandler | None, told: str = "") -> bool:
         """Cancel a handler, once. Its ``finally`` blocks run. Returns whether there is a handler."""
-        if work is not None and not work.is_given_up:
+        if work is not None and work.task is not None and not work.is_given_up:
             work.is_given_up, work.reason = True, told
             work.message._is_cancelled = True
             work.task.cancel()
@@ -1126,11 +1149,6 @@ class RunningHandlers:
     def stop(self, origin: Origin | None, number: int, told: str) -> None:
         """Cancel the handler of a message, if it waits. ``told`` is the reason."""
         self._give_up(self.find(origin, number), told)
-
-    def wants_answer(self, message: ReceivedMessage) -> bool:
-        """Whether an answer to this request can still reach its requester."""
-        work = self.find(message._origin, message._number)
-        return work is None or not work.is_orphan
 
     # -- time --------------------------------------------------------------------------------------------------------
 
@@ -1175,19 +1193,18 @@ class RunningHandlers:
                 self._earliest_deadline = deadline
 
 
-class RunningHandler:
-    """A handler that has begun, and waits for something."""
+class RunningHandler(msgspec.Struct, eq=False):
+    """The handlers of a batch, as they are called in turn; once one of them waits, that one alone."""
 
-    __slots__ = ("answers_to", "is_given_up", "is_orphan", "is_refused", "message", "reason", "task")
-
-    def __init__(self, task: asyncio.Task[Any], message: ReceivedMessage, answers_to: Outbox | None) -> None:
-        self.task = task
-        self.message = message
-        self.answers_to = answers_to  # None unless it is a request
-        self.is_given_up = False  # the request was given up, and the task cancelled
-        self.reason = ""  # the reason that the requester gets if it comes back
-        self.is_orphan = False  # the requester's session is over: an answer would be matched with another request
-        self.is_refused = False  # the policy no longer allows the request
+    answers_to: Outbox | None  # None unless it is a request
+    message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can wait
+    task: asyncio.Task[Any] | None = None  # None until it waits
+    key: tuple[Origin | None, int] = (None, 0)  # of the message
+    is_lent: bool = False  # its credit was returned early
+    is_given_up: bool = False  # the request was given up, and the task cancelled
+    reason: str = ""  # the reason that the requester gets if it comes back
+    is_orphan: bool = False  # the requester's session is over: an answer would be matched with another request
+    is_refused: bool = False  # the policy no longer allows the request
 
 
 UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
@@ -1262,7 +1279,7 @@ class Mailboxes(dict[int, Mailbox]):
         """Start no more handlers, and cancel the running ones except that of the task ``sparing``."""
         for mailbox in self.values():
             mailbox.stop_starting()
-        await self.handlers.starter.close(sparing)
+        await self.handlers.close(sparing)
 
     def policy_changed(self) -> None:
         """Drop the waiting messages, and end the streams, that the new policy forbids."""
