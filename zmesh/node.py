@@ -35,7 +35,7 @@ from zmesh.monitoring.inventory import MeshInventory
 from zmesh.monitoring.progress import ProgressWatch
 from zmesh.monitoring.reach import ReachCheck
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
-from zmesh.process.alarms import PULSE_S
+from zmesh.process.alarms import pulse_s
 from zmesh.process.logs import escape_logs
 from zmesh.process.loop import LoopThread
 from zmesh.process.tasks import Tasks
@@ -252,7 +252,7 @@ class Node:
             access=self.access,
             sealer=self.sealer,
             least_wait_s=self.config.effective_timings.least_wait_s,
-            pulse_s=max(PULSE_S, self.config.effective_timings.heartbeat_interval_s),
+            pulse_s=pulse_s(self.config.effective_timings.heartbeat_interval_s),
         )
 
     def _wall_ms(self) -> int:
@@ -542,6 +542,7 @@ class Node:
             renewed=self._certificate_renewed,
             incidents=self._incidents,
             holders=self._authority_holders,
+            alarms=self.plane.runtime.alarms,
         )
         self._tasks.keep("renewal of the certificate", renew)
         if not self.config.client:
@@ -583,6 +584,7 @@ class Node:
             incidents=self._incidents,
             awaited=self.control.awaited,
             has_bootstrap=has_bootstrap,
+            news=self.plane.runtime.alarms.news(),
         )
 
     def _dial_neighbours(self) -> None:
@@ -821,6 +823,7 @@ class Node:
     def _change_record(self, **changes: Unpack[RecordChanges]) -> None:
         changes.setdefault("agents", self.messenger.records())  # a change of the agents may be waiting to be announced
         self.control.update_record(**changes)
+        self.plane.runtime.alarms.stir()
         before, self.record = self.record, self.record.changed(**changes)
         self.auditor.own_record_changed(before, self.record)
         self.registry._update_self(self.record)

@@ -153,6 +153,7 @@ class NodeCredentials(Protocol):
         renewed: Callable[[], None],
         incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]],
+        alarms: Alarms,
     ) -> None:
         """Renew the certificate whenever it is due, until cancelled. ``holders`` returns the nodes that can renew it.
 

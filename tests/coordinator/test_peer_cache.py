@@ -47,6 +47,7 @@ class Case:
             incidents=IncidentLog(self.reports.append),
             awaited=set,
             has_bootstrap=has_bootstrap,
+            news=self.registry._changed,
         )
 
     def _dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:

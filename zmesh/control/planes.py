@@ -16,7 +16,7 @@ import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -286,6 +286,7 @@ def _authority_of(credentials: NodeCredentials) -> Authority | None:
 DAY_MS: Final = 86_400_000
 REVIEW_INTERVAL_S: Final = 3600.0
 INVALID_INTERVAL_S: Final = 5.0  # a node without a valid certificate cannot connect to any other
+NEWS_PULSES: Final = 5  # between two checks of the clock, and of what other processes have stored
 WARNINGS_MS: Final = (RENEW_AHEAD_MS, 7 * DAY_MS, DAY_MS, 0)  # there is a warning when this much time is left
 RENEWED_HERE: Final = "renewing it has failed, as reported before, and is tried again each hour"
 RENEWED_BY_JOINING: Final = (
@@ -330,20 +331,26 @@ class CertificateRenewal:
         self._warned = 0  # the number of warnings given so far
         self._failure = ""
 
-    async def run(self, interval_s: float = REVIEW_INTERVAL_S) -> None:
+    async def run(
+        self, interval_s: float = REVIEW_INTERVAL_S, rest: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         """Review the certificate every hour, and every few seconds while it is invalid. Runs until cancelled.
 
-        An invalid certificate may become valid at any time, for example when a wrong clock is corrected.
+        An invalid certificate may become valid at any time, for example when a wrong clock is corrected. ``rest`` waits
+        between two checks of a valid one.
         """
         await asyncio.sleep(min(interval_s, INVALID_INTERVAL_S))  # by then, this node has met those that can renew it
         while True:
             await self.review()
             review_at = time.monotonic() + interval_s
             while time.monotonic() < review_at:
-                await asyncio.sleep(min(interval_s, INVALID_INTERVAL_S))
-                begins_ms, ends_ms = self._claim.identity.period_ms
-                if not begins_ms - CLOCK_GRACE_MS <= self._clock() < ends_ms or await self._has_news():
+                await (rest() if rest and self._is_valid() else asyncio.sleep(min(interval_s, INVALID_INTERVAL_S)))
+                if not self._is_valid() or await self._has_news():
                     break
+
+    def _is_valid(self) -> bool:
+        begins_ms, ends_ms = self._claim.identity.period_ms
+        return begins_ms - CLOCK_GRACE_MS <= self._clock() < ends_ms
 
     async def _has_news(self) -> bool:
         """Whether this machine's share in the authority may have changed, or the founding key has become reachable."""
@@ -534,12 +541,13 @@ class KeystoreCredentials(Struct, frozen=True):
         client: bool,
         renewed: Callable[[], None],
         incidents: IncidentLog,
-        holders: Callable[[], Sequence[AuthorityHolder]] = lambda: (),
+        holders: Callable[[], Sequence[AuthorityHolder]],
+        alarms: Alarms,
     ) -> None:
         renewal = CertificateRenewal(
             self.keystore, self.claim, client=client, renewed=renewed, incidents=incidents, holders=holders
         )
-        await renewal.run()
+        await renewal.run(rest=lambda: alarms.pulses(NEWS_PULSES))
 
     async def is_disk_full(self) -> bool:
         return await in_thread(self.keystore.is_disk_full)

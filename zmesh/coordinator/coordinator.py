@@ -311,8 +311,9 @@ class PeerCache:
         incidents: IncidentLog,
         awaited: Callable[[], set[str]],
         has_bootstrap: bool,
+        news: asyncio.Event,
     ) -> None:
-        """``look`` dials the nodes on this machine.
+        """``look`` dials the nodes on this machine. ``news`` is set when the members may have changed.
 
         ``has_bootstrap`` means that the user has configured addresses. If none of them answers, discovery reports it,
         so this cache does not.
@@ -321,7 +322,7 @@ class PeerCache:
         self._registry = registry
         self._node_id = node_id
         self._dial = dial
-        self._look = look
+        self._look, self._news = look, news
         self._incidents = incidents
         self._awaited = awaited
         self._has_reported = has_bootstrap
@@ -353,8 +354,11 @@ class PeerCache:
                 if self._registry.is_alone:
                     await self._find()
                 await asyncio.sleep(LOOK_INTERVAL_S)
-            self._dial_absent()
+            self._news.clear()
+            has_absent = self._dial_absent()
             await finished(self._save())
+            if not has_absent and not self._registry.is_alone:
+                await self._news.wait()
 
     # -- while this node is alone --------------------------------------------------------------------------------------
 
@@ -393,13 +397,17 @@ class PeerCache:
 
     # -- while other nodes are there -----------------------------------------------------------------------------------
 
-    def _dial_absent(self) -> None:
-        """Dial one absent member. After ``forget_after_s``, the sides of a partition would not look for each other."""
+    def _dial_absent(self) -> bool:
+        """Dial one absent member, and return whether there is one.
+
+        After ``forget_after_s``, the sides of a partition would not look for each other.
+        """
         there = {self._registry.address_of(name) for name in self._registry.names()}
         absent = [address for address in self._remembered if address not in there]
         if absent:
             self._next += 1
             self._dial([parse_peer_address(absent[self._next % len(absent)])], False)
+        return bool(absent)
 
     async def _save(self) -> None:
         async with self._saving:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
@@ -78,15 +78,6 @@ class NodeRuntime:
         self.tracing.review()
         self.alarms.add(self._look_for_tracer)
         self.alarms.start()
-
-    def call_each_tick(self, callback: Callable[[float], None]) -> None:
-        """For the parts that cannot tell their deadlines. The node never rests then."""
-
-        def look(now: float) -> float:
-            callback(now)
-            return now
-
-        self.alarms.add(look)
 
     def _look_for_tracer(self, now: float) -> float:
         self.tracing.review()

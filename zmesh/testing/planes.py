@@ -745,6 +745,7 @@ class SimulatedCredentials:
         renewed: Callable[[], None],
         incidents: IncidentLog,
         holders: Callable[[], Sequence[AuthorityHolder]],
+        alarms: Alarms,
     ) -> None:
         await asyncio.get_running_loop().create_future()
 
