@@ -9,6 +9,7 @@ from zmesh.wire.data import (
     Post,
     PostedMessage,
     Run,
+    RunOfTraces,
     TopicFrame,
     TopicFrameWithTerms,
     TopicRun,
@@ -29,9 +30,13 @@ def _plain(traced: Run | TopicRun | PostedMessage) -> Run | TopicRun | PostedMes
     return PLAIN[type(traced)](*fields) if trace is None else traced
 
 
+def _run_as_sent(run: RunOfTraces) -> Run:
+    return _plain(TracedRun(*astuple(run)[:-1])) if run.parents is None else run
+
+
 def frame_as_sent(frame: Frame) -> Frame:
     """Without its bundle and its age, too, if it has none."""
-    fields = replace(frame, runs=[_plain(run) for run in frame.runs])
+    fields = replace(frame, runs=[_run_as_sent(run) for run in frame.runs])
     if fields.bundle is not None:
         return fields
     return AgedFrame(*astuple(fields)[:-1]) if fields.age_ms else Frame(*astuple(fields)[:-2])

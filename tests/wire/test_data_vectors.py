@@ -40,7 +40,7 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 
 def test_the_pages_have_every_vector() -> None:
-    assert (len(FRAMES), len(TOPICS)) == (23, 5)
+    assert (len(FRAMES), len(TOPICS)) == (24, 5)
     assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (34, 13, 4)
 
 

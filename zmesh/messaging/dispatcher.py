@@ -16,7 +16,15 @@ from zmesh.messaging.delivery_status import DeliveryStatus
 from zmesh.messaging.gate import ABOUT_REQUESTS, MessageGate
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailbox import FREE, Batch, Creditor, Mailboxes
-from zmesh.messaging.outbox import FullMailboxes, Outbox, of_trace, queued_messages, received_messages, stream_messages
+from zmesh.messaging.outbox import (
+    FullMailboxes,
+    Outbox,
+    of_own_traces,
+    of_trace,
+    queued_messages,
+    received_messages,
+    stream_messages,
+)
 from zmesh.messaging.requests import REFUSED, Requests
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.messaging.tracing import NO_TRACE
@@ -32,7 +40,6 @@ from zmesh.wire.data import (
     Run,
     TopicNote,
     decode_node_note,
-    trace_of,
 )
 
 # Looked up once: they are on the hot path.
@@ -95,9 +102,10 @@ class RecordDispatcher:
         self, outbox: Outbox, run: Run, first: int, timestamp: int, share: int, creditor: Creditor
     ) -> int:
         kind = run.kind
-        if kind in ABOUT_REQUESTS:  # these records have waited behind their requests
+        if kind > REQUEST and kind in ABOUT_REQUESTS:  # these records have waited behind their requests
             return self._receivers[kind](outbox, run, share, creditor)
         mailbox = self.mailboxes.get(run.to_agent)
+        origin = outbox.origin
         length = len(run.payloads)
         if mailbox is None:
             self._undeliverable.take(outbox, run, first)
@@ -111,16 +119,19 @@ class RecordDispatcher:
                 self._undeliverable.refuse(outbox, run, first, LossCause.REFUSED, REFUSED, text)
                 return 0
         make = received_messages if kind <= REQUEST else queued_messages if kind is QUEUED else stream_messages
-        messages = make(run, first, timestamp, outbox.origin)
-        if (trace := trace_of(run)) is not None:
-            self._runtime.tracing.follow()
-            messages = of_trace(messages, trace)
+        messages = make(run, first, timestamp, origin)
         answers_to = outbox if kind is REQUEST or kind is STREAM else None
         deadline = self._clock() + run.ttl_ms / 1000 if run.ttl_ms else None
-        origin, end = outbox.origin, first + length
+        end = first + length
         batch = Batch(messages, length, creditor, answers_to, share, deadline, False, origin, first, end, run.priority)
         batch.is_stream, batch.is_of_link = kind is STREAM, origin.node_id != self._runtime.node_id
-        batch.trace = trace or NO_TRACE
+        batch.trace = NO_TRACE
+        if trace := getattr(run, "trace", None):
+            self._runtime.tracing.follow()
+            if parents := getattr(run, "parents", None):
+                batch.messages, batch.trace = of_own_traces(messages, parents), None
+            else:
+                batch.messages, batch.trace = of_trace(messages, trace), trace
         if mailbox.drops and not batch.is_of_link:
             batch.creditor = FREE
         return mailbox.deliver(batch)

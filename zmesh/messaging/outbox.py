@@ -16,7 +16,7 @@ import heapq
 from abc import ABC, abstractmethod
 from asyncio import Future
 from collections.abc import Callable, Iterable, Iterator
-from itertools import count, repeat
+from itertools import chain, count, repeat
 from math import inf
 from operator import add
 from typing import TYPE_CHECKING, Any, ClassVar, Final
@@ -27,13 +27,16 @@ from zmesh.core.broadcast import Record
 from zmesh.core.life import FullMailbox, LossCause, PriorityQueue, TicketQueue
 from zmesh.core.streams import StreamSource
 from zmesh.errors import MessageTooLarge, NetworkError
+from zmesh.messaging.tracing import UnsampledTrace
 from zmesh.model import AgentMessage, MessagePriority, MessageType
 from zmesh.process.loop import LoopThread
 from zmesh.wire.data import (
+    TRACEPARENT_CHARS,
     Kind,
     NodeNote,
     PaceNote,
     Run,
+    RunOfTraces,
     TracedRun,
     TraceHeaders,
     checked_progress,
@@ -463,8 +466,10 @@ class Outbox(SendQueue):
 
         Schedules a flush in the next turn of the loop.
         """
-        if self._open_route is not None:
-            self._open_route.payloads = None
+        if (before := self._open_route) is not None:
+            before.payloads = None
+            if type(route.trace) is UnsampledTrace and (shared := self._share_run(before, route)) is not None:
+                return shared
         elif self._gathered:
             self._number_gathered()
         payloads = route.payloads = self._add_run(route).payloads
@@ -473,17 +478,38 @@ class Outbox(SendQueue):
             self.schedule_flush()
         return payloads
 
+    def _share_run(self, before: Route, route: Route) -> list[bytes] | None:
+        """Continue the open run if only its trace differs, and neither is sampled. Returns its payloads if so."""
+        run = self.runs[-1]
+        if not (
+            type(run) is RunOfTraces
+            and before.trace is not None
+            and route.trace is not None
+            and before.to_agent == route.to_agent
+            and before.from_agent == route.from_agent
+            and before.message_type == route.message_type
+            and before.priority == route.priority
+            and before.ttl_ms == route.ttl_ms
+        ):
+            return None
+        if run.parents is None:
+            run.parents = [before.trace["traceparent"]]
+        run.parents.append(route.trace["traceparent"])
+        self.budget -= TRACEPARENT_CHARS
+        route.payloads, self._open_route = run.payloads, route
+        return run.payloads
+
     def _add_run(self, route: Route) -> Run:
-        kind = route.kind
-        make = Run if route.trace is None else TracedRun
+        kind, trace = route.kind, route.trace
+        make: Any = Run if trace is None else RunOfTraces if type(trace) is UnsampledTrace else TracedRun
         run = make(kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, [])
-        if REPLY <= kind <= FAILURE or CANCEL <= kind <= WATCH:
+        if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
             run.correlations = self.correlations = []
-        if isinstance(run, TracedRun) and route.trace is not None:
-            run.trace = route.trace
-            self.budget -= len("".join(route.trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
+        if trace is not None:
+            run.trace = trace
+            self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
         self.runs.append(run)
-        return run
+        return run  # type: ignore[no-any-return]  # one of the three
 
     def end_run(self) -> None:
         """Let the next record start a new run."""
@@ -920,9 +946,10 @@ def message_ids(prefix: str, first: int, amount: int) -> Iterable[str]:
     Joining two texts takes a third of the time that formatting a number does.
     """
     high, low = divmod(first, 4096)
-    if not high or low + amount > 4096:
-        return (f"{prefix}{number:x}" for number in range(first, first + amount))
-    return map(add, repeat(f"{prefix}{high:x}"), _LOW_DIGITS[low : low + amount])
+    digits = _LOW_DIGITS[low : low + amount] if high else [f"{n:x}" for n in range(low, min(low + amount, 4096))]
+    ids = map(add, repeat(f"{prefix}{high:x}" if high else prefix), digits)
+    beyond = low + amount - 4096
+    return chain(ids, message_ids(prefix, first + amount - beyond, beyond)) if beyond > 0 else ids
 
 
 def stream_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
@@ -1007,6 +1034,13 @@ def of_trace(messages: Iterable[ReceivedMessage], headers: TraceHeaders) -> Iter
     """The same messages, as parts of a trace."""
     for message in messages:
         message._trace = headers
+        yield message
+
+
+def of_own_traces(messages: Iterable[ReceivedMessage], parents: list[str]) -> Iterator[ReceivedMessage]:
+    """The same messages, each in the trace of its ``traceparent``."""
+    for message, parent in zip(messages, parents, strict=True):
+        message._trace = {"traceparent": parent}
         yield message
 
 

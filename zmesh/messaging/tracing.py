@@ -72,6 +72,12 @@ ReceiptT = TypeVar("ReceiptT", bound=HasId)
 _BEFORE_READING: Final[ContextVar[Context | None]] = ContextVar("zmesh_before_reading", default=None)
 
 
+class UnsampledTrace(dict[str, str]):
+    """The headers of one message alone, if they are just a ``traceparent`` that is not sampled."""
+
+    __slots__ = ()
+
+
 class TraceContext(Struct):
     """A context of OpenTelemetry, and what follows from it for all messages that are sent or handled in it."""
 
@@ -151,7 +157,7 @@ class Tracing:
             return None
         where = _current_context()
         if span is not None:
-            return _headers_of(span, where)
+            return _headers_of(span, where, UnsampledTrace)
         if not where:
             return None
         known = self._sending_in(where)
@@ -428,12 +434,14 @@ def _is_w3c(propagator: TextMapPropagator) -> bool:
     return "traceparent" in propagator.fields and W3C_HEADERS.issuperset(propagator.fields)
 
 
-def _headers_of(span: Span, where: Context) -> TraceHeaders | None:
+def _headers_of(span: Span, where: Context, if_unsampled: type[TraceHeaders] = dict) -> TraceHeaders | None:
     found = span.get_span_context()
     if not found.is_valid:
         return None
     if len(where) == (_SPAN_KEY in where) and not found.trace_state and _is_w3c(propagate.get_global_textmap()):
-        return {"traceparent": "00-%032x-%016x-%02x" % (found.trace_id, found.span_id, found.trace_flags)}  # noqa: UP031  # twice as fast
+        flags = found.trace_flags
+        parent = "00-%032x-%016x-%02x" % (found.trace_id, found.span_id, flags)  # noqa: UP031  # twice as fast
+        return {"traceparent": parent} if flags & SAMPLED else if_unsampled(traceparent=parent)
     headers: TraceHeaders = {}
     propagate.inject(headers, _with_span(span, where))
     return limited(headers) or None

@@ -41,6 +41,7 @@ _MessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
 _Priority = Annotated[int, Meta(ge=0, le=3)]
 _Ttl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
 _Topic = Annotated[bytes, Meta(min_length=2, max_length=MAX_TOPIC_BYTES)]
+TRACEPARENT_CHARS: Final = 55
 _TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
 TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE_HEADERS)]  # such as "traceparent"
 
@@ -117,6 +118,15 @@ class TracedRun(Run):
     trace: TraceHeaders | None = None
 
 
+class RunOfTraces(TracedRun):
+    """A run whose messages may each have a trace that is not sampled. Then ``parents`` has their ``traceparent``.
+
+    Nodes that do not know this element take all messages for parts of ``trace``, which is that of the first.
+    """
+
+    parents: list[Annotated[str, Meta(max_length=TRACEPARENT_CHARS)]] | None = None
+
+
 def traced(run: Run, headers: TraceHeaders) -> TracedRun:
     """Return the same run with the headers of its trace."""
     traced_run = TracedRun(*msgspec.structs.astuple(run))
@@ -126,7 +136,7 @@ def traced(run: Run, headers: TraceHeaders) -> TracedRun:
 
 def trace_of(run: Run | TopicRun | PostedMessage) -> TraceHeaders | None:
     """The headers of the trace to which a run or a durable message belongs."""
-    return run.trace if isinstance(run, TracedRun | TracedTopicRun | TracedMessage) else None
+    return getattr(run, "trace", None)
 
 
 class Frame(msgspec.Struct, array_like=True, gc=False):
@@ -164,7 +174,7 @@ class BundleFrame(Frame):
 class ReceivedFrame(BundleFrame):
     """A received frame, whose runs may belong to traces."""
 
-    runs: list[TracedRun]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
+    runs: list[RunOfTraces]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
 
 
 class TopicRun(msgspec.Struct, array_like=True, gc=False):
@@ -281,7 +291,7 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
     if frame.flags or not runs or not frame.first or frame.bundle is not None:
         _check_header(frame)
     for run in runs:
-        if not run.payloads or run.part is not None or run.ids is not None or run.timestamps is not None:
+        if not run.payloads or run.part is not None or not (run.ids is run.timestamps is run.parents is None):
             _check_columns(run, len(runs))
         if run.correlations is not None or _HAS_CORRELATIONS[run.kind]:
             _check_correlations(run)
@@ -315,12 +325,12 @@ def _check_header(frame: ReceivedFrame) -> None:
             raise ProtocolViolation("malformed_frame", "a bundle that does not match the records of its frame")
 
 
-def _check_columns(run: Run, runs: int) -> None:
+def _check_columns(run: RunOfTraces, runs: int) -> None:
     if run.part is not None:
         _check_part(run, runs)
     elif not run.payloads:
         raise ProtocolViolation("malformed_frame", "empty run")
-    for column in (run.ids, run.timestamps):
+    for column in (run.ids, run.timestamps, run.parents):
         if column is not None and len(column) != run_length(run):
             raise ProtocolViolation("malformed_frame", "columns of unequal length")
 

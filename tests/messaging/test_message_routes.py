@@ -1,0 +1,126 @@
+"""Messages with the same options share a route and a run, and each still is what it would be alone."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import product
+from typing import Any
+
+import pytest
+
+import zmesh
+from tests.testing.meshes import SimulatedMesh, simulated
+from zmesh import AgentMessage, Capability, MessagePriority, MessageType
+
+HIGH, NORMAL = MessagePriority.HIGH, MessagePriority.NORMAL
+DESTINATIONS = pytest.mark.parametrize("to", [9, Capability("work")])
+
+
+async def seven_and_nine(
+    mesh: SimulatedMesh, handler: Any, settings: Any = None, **options: Any
+) -> tuple[zmesh.AgentNetwork, zmesh.AgentNetwork, zmesh.Agent]:
+    """Two nodes, and agent 7 on the first, which knows agent 9 on the second."""
+    a, b = await mesh.pair(**settings or {})
+    await b.register_agent(9, ["work"], handler, **options)
+    await a.registry.wait_for_agent(9, 5)
+    return a, b, await a.register_agent(7)
+
+
+@DESTINATIONS
+@simulated
+async def test_each_message_has_its_own_options_whatever_the_one_before_had(mesh: SimulatedMesh, to: Any) -> None:
+    got: list[AgentMessage] = []
+    _, _, seven = await seven_and_nine(mesh, got.append)
+    terms = list(product((NORMAL, HIGH), (0, 60_000), (MessageType.COMMAND, MessageType.HEARTBEAT)))
+    sent = [each for before, after in product(terms, terms) for each in (before, after)]
+    ids = []
+    for priority, ttl_ms, kind in sent:
+        ids.append((await seven.send(to, priority=priority, ttl_ms=ttl_ms, message_type=kind)).message_id)
+    await asyncio.sleep(1)
+    came = {one.message_id: (one.priority, 60_000 if one.ttl else 0, one.message_type) for one in got}
+    assert came == dict(zip(ids, sent, strict=True))
+
+
+@DESTINATIONS
+@pytest.mark.parametrize("options", [{"ttl_ms": 60_000}, {"priority": HIGH}])
+@simulated
+async def test_a_burst_with_options_needs_few_runs(mesh: SimulatedMesh, to: Any, options: Any) -> None:
+    a, _, seven = await seven_and_nine(mesh, lambda _: None)
+    await (await seven.send(to)).delivered()
+    before = a.statistics().bytes_sent
+    receipts = [await seven.send(to, **options) for _ in range(300)]
+    await receipts[-1].delivered()
+    assert a.statistics().bytes_sent - before < 300 * 4  # an empty payload has 2 bytes, and a run 12
+
+
+@DESTINATIONS
+@simulated
+async def test_a_cached_route_checks_as_much_as_the_first_message(mesh: SimulatedMesh, to: Any) -> None:
+    a, _, seven = await seven_and_nine(mesh, lambda _: None, {"max_message_bytes": 2000})
+    wrong: list[dict[str, Any]] = [{"ttl_ms": one} for one in (1.0, True, -1, 1 << 32, None)]
+    for options in (*wrong, {"priority": 1}, {"message_type": 1}):
+        await seven.send(to, ttl_ms=1)
+        with pytest.raises(zmesh.UsageError):
+            await seven.send(to, **{"ttl_ms": 1, **options})
+    with pytest.raises(zmesh.MessageTooLarge):
+        await seven.send(to, bytes(2001), ttl_ms=1)
+    await a.send_message(AgentMessage(1, 9))
+    for fields in ({"from_agent": True}, {"from_agent": -1}, {"ttl": 0.0}, {"message_id": ""}):
+        with pytest.raises(zmesh.UsageError):
+            await a.send_message(AgentMessage(**{"from_agent": 1, "to_agent": 9, **fields}))
+    with pytest.raises(zmesh.UnknownAgent):
+        await a.send_message(AgentMessage(1, 9.0))  # type: ignore[arg-type]  # it equals the id of a cached route
+
+
+@simulated
+async def test_a_message_that_waits_uses_up_no_ttl_but_its_own(mesh: SimulatedMesh) -> None:
+    got: list[AgentMessage] = []
+    _, _, seven = await seven_and_nine(mesh, got.append)
+    await seven.send(9, bytes(3_000_000), ttl_ms=60_000)  # more than the first credit
+    await (await seven.send(9, ttl_ms=60_000)).handled()
+    route = seven.plain_route(9)
+    assert route is not None
+    assert got[0].ttl < route.ttl_ms == 60_000
+
+
+@simulated
+async def test_messages_with_their_own_ids_keep_them_among_others(mesh: SimulatedMesh) -> None:
+    got: list[AgentMessage] = []
+    a, _, seven = await seven_and_nine(mesh, got.append)
+    sent = []
+    for number in range(12):
+        if number % 4 == 3:
+            sent.append((7, (await seven.send(9)).message_id))
+        else:
+            message = AgentMessage(7 + number // 6, 9, timestamp=number, message_id=f"own {number}")
+            sent.append((message.from_agent, (await a.send_message(message)).message_id))
+    await a.register_agent(8)
+    await asyncio.sleep(2)
+    assert sorted((one.from_agent, one.message_id) for one in got) == sorted(sent)
+    assert all(one.message_id == f"own {one.timestamp}" for one in got if one.message_id.startswith("own"))
+
+
+@simulated
+async def test_each_lost_message_of_a_run_is_listed_by_its_own_id(mesh: SimulatedMesh) -> None:
+    a, b, _ = await seven_and_nine(mesh, None)
+    ids = [f"order {number}" for number in range(4)]
+    for message_id in ids:
+        await a.send_message(AgentMessage(7, 9, ttl=500, message_id=message_id))
+    await asyncio.sleep(2)
+    assert sorted(loss.message_id for loss in b.losses()) == ids
+    assert (await a.why(ids[2])).cause == "expired"
+
+
+@pytest.mark.parametrize("is_traced", [False, True])
+@simulated
+async def test_long_ids_and_headers_count_towards_the_size_of_a_frame(mesh: SimulatedMesh, is_traced: bool) -> None:
+    a, _, seven = await seven_and_nine(mesh, lambda _: None)
+    before = a.statistics()
+    if is_traced:
+        with a.continue_trace({"traceparent": f"00-{1:032x}-{1:016x}-01", "baggage": "k=" + "v" * 4000}):
+            receipts = [await seven.send(9, ttl_ms=60_000 + number) for number in range(100)]
+    else:
+        receipts = [await a.send_message(AgentMessage(7, 9, message_id=f"{n:200}")) for n in range(1500)]
+    await receipts[-1].delivered()
+    after = a.statistics()
+    assert after.frames_sent - before.frames_sent > 1
