@@ -41,7 +41,7 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 def test_the_pages_have_every_vector() -> None:
     assert (len(FRAMES), len(TOPICS)) == (24, 5)
-    assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (34, 13, 4)
+    assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (35, 13, 4)
 
 
 @pytest.mark.parametrize("name", FRAMES)

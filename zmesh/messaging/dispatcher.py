@@ -27,7 +27,7 @@ from zmesh.messaging.outbox import (
 )
 from zmesh.messaging.requests import REFUSED, Requests
 from zmesh.messaging.runtime import NodeRuntime, unsealed
-from zmesh.messaging.tracing import NO_TRACE
+from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 from zmesh.security.sealing import purpose_of_message
 from zmesh.wire.data import (
     SEALED,
@@ -129,7 +129,7 @@ class RecordDispatcher:
         if trace := getattr(run, "trace", None):
             self._runtime.tracing.follow()
             if parents := getattr(run, "parents", None):
-                batch.messages, batch.trace = of_own_traces(messages, parents), None
+                batch.messages, batch.trace = of_own_traces(messages, parents), OWN_TRACES
             else:
                 batch.messages, batch.trace = of_trace(messages, trace), trace
         if mailbox.drops and not batch.is_of_link:

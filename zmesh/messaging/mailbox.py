@@ -46,7 +46,7 @@ from zmesh.messaging.losses import Losses
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions
 from zmesh.messaging.requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.tracing import NO_TRACE, TraceHeaders, Tracing
+from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, TraceHeaders, Tracing
 from zmesh.model import AgentMessage, Overflow
 from zmesh.process.alarms import Alarms
 from zmesh.security.access import explain_refusal, explain_refused_message
@@ -258,6 +258,8 @@ class Mailbox:
     ) -> None:
         """Run ``begin``, which is ``_run`` or ``_answer``, in the trace of each message, and with its span."""
         if batch.trace and (scope := self._tracing.without_spans(batch.trace)) is not None:
+            if batch.trace is OWN_TRACES:
+                batch.take_each(self._tracing.enter)
             with scope:
                 await begin(batch, work)
             return
@@ -564,7 +566,7 @@ class Batch(msgspec.Struct, gc=False):
     is_stream: bool = False  # these requests are for streams
     response_options: dict[int, ResponseOptions] | None = None  # by request
     is_of_link: bool = False  # its credit is that of a link, which all agents of this node share
-    trace: TraceHeaders | None = None  # if all messages are known to have the same: their headers, or ``NO_TRACE``
+    trace: TraceHeaders | None = None  # the headers of all its messages, ``NO_TRACE`` or ``OWN_TRACES``; None: unknown
     lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
 
     def cancel(self, numbers: dict[int, None]) -> int:
@@ -603,6 +605,18 @@ class Batch(msgspec.Struct, gc=False):
             yield message
 
         self.messages = alone()
+
+    def take_each(self, prepare: Callable[[ReceivedMessage], None]) -> None:
+        """Make the next loop over ``messages``, and no other, call ``prepare`` with each before it gets it."""
+        rest = self.messages
+
+        def prepared() -> Iterator[ReceivedMessage]:
+            self.messages = rest
+            for message in rest:
+                prepare(message)
+                yield message
+
+        self.messages = prepared()
 
     def drop(self, count: int, *, from_its_end: bool) -> list[ReceivedMessage]:
         """Take ``count`` messages out, from the end or from the beginning."""

@@ -40,6 +40,7 @@ TraceHeaders = dict[str, str]  # such as "traceparent": what OpenTelemetry's pro
 Destination = int | Capability | str | None  # an agent, a capability, a group, or all agents
 Given = ParamSpec("Given")
 NO_TRACE: Final[TraceHeaders] = {}
+OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}  # each message has its own, and none is sampled
 NO_SCOPE: Final = nullcontext()
 SAMPLED: Final = 1  # among the flags of a trace
 W3C_HEADERS: Final = frozenset(("traceparent", "tracestate", "baggage"))  # of OpenTelemetry's default propagators
@@ -243,8 +244,14 @@ class Tracing:
 
     def without_spans(self, headers: TraceHeaders) -> Scope | None:
         """The scope in which all messages with these headers are handled; None if each needs a span."""
+        if headers is OWN_TRACES:
+            return Scope(context.Context()) if self._follows_parents or self._tracer is None else None
         known = self._received_with(headers)
         return Scope(known.where) if known.is_dropped or self._tracer is None else None
+
+    def enter(self, message: AgentMessage) -> None:
+        """Within the scope of ``OWN_TRACES``: change to the trace of this message."""
+        context.attach(_context_of(message.trace_headers))
 
     def handling(self, message: AgentMessage, *, is_request: bool) -> AbstractContextManager[None]:
         """Run the handler of a message in a span, or at least in the trace that the message belongs to."""
