@@ -36,13 +36,7 @@ NODES = 10
 
 
 @pytest.fixture
-def soon_no_newcomers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Patient nodes that join together wait for each other's first word for as long as they count as newcomers."""
-    monkeypatch.setattr("zmesh.control.members.NEWCOMER_S", 0.5)
-
-
-@pytest.fixture
-def wide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, soon_no_newcomers: None) -> Iterator[list[Node]]:
+def wide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]]:
     """Ten nodes of which each watches some of the others, as in large meshes; all know the first."""
     make_meshes_wide(monkeypatch, 4)
     mesh = Mesh(tmp_path, "lab")
@@ -136,9 +130,7 @@ def routes_known(nodes: list[Node]) -> int:
 
 
 @pytest.fixture
-def wide_from_the_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, soon_no_newcomers: None
-) -> Iterator[list[Node]]:
+def wide_from_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]]:
     """Control planes that state two addresses each, and watch two others each, in a mesh that is wide from the start.
 
     They have not seen each other yet.

@@ -198,7 +198,6 @@ async def test_a_node_that_joins_later_gets_the_broadcasts_from_then_on(
 ) -> None:
     near_size(monkeypatch, 1)
     (origin, *_), (_, *ears) = await grow(mesh, 5)
-    await until(lambda: not any(trees_of(node).machine.is_new for node in mesh.nodes), "they have settled")
     await broadcast(origin, [b"before"])
     await until(lambda: all(ear.heard == [b"before"] for ear in ears), "all hear it")
     _, (late,) = await grow(mesh, 1)

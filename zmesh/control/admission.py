@@ -195,7 +195,10 @@ class ZapHandler:
         incidents: IncidentLog,
         now_ms: Callable[[], int],
         clock: Callable[[], float] = time.monotonic,
+        slowness: float = 1.0,
     ) -> None:
+        """``slowness``: see ``slowness_of``."""
+        self._slowness = slowness
         self.allowed = allowed
         self._incidents = incidents
         self.now_ms = now_ms
@@ -242,8 +245,8 @@ class ZapHandler:
         before it has heard of them.
         """
         now = self._clock()
-        self._settle([held for held in self._held if held.since <= now - HOLD_S])
-        long_ago = now - STRANGER_GRACE_S
+        self._settle([held for held in self._held if held.since <= now - HOLD_S * self._slowness])
+        long_ago = now - STRANGER_GRACE_S * self._slowness
         for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
             stranger = self.strangers.pop(key)
             if self.allowed.by_key(key) is None:

@@ -198,6 +198,7 @@ class Members:
         self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
         self.has_news = True  # whether ``review`` is needed within a second
         self._contact_at = clock()
+        self._is_alone = True  # before the present input
         self._was_near = True  # at any time since the last review: only then do notices wait for routes
         self._noted_view = 0  # the digest of the view whose members were recorded last
         self._revoked = self.rulings.revoked()
@@ -507,11 +508,13 @@ class Members:
 
     def _do(self, effects: Sequence[MembershipEffect]) -> None:
         members = self.machine.view.members
+        newcomer_s = self._wait_for_fellows_s() if self._is_alone and len(members) > 1 else NEWCOMER_S
+        self._is_alone = len(members) == 1
         for effect in effects:
             match effect:
                 case NotifyMember():
                     self.has_news = True
-                    self._member_changed(effect)
+                    self._member_changed(effect, newcomer_s)
                 case NotifyRecord():
                     self._record_came(effect.alive, effect.record)
                 case SendToAll(to_all, message):
@@ -523,6 +526,15 @@ class Members:
                     self._probe_port(to.node_id)
                 case _:
                     self._do_seldom(effect)
+
+    def _wait_for_fellows_s(self) -> float:
+        """How long a node that has just joined waits before it speaks to its neighbours, which wait for it to begin.
+
+        Those that have started with it may not have the view yet, and the more they are, the longer that takes.
+        """
+        own = self.machine.own.incarnation
+        fellows = sum(abs(alive.incarnation - own) < TOGETHER_MS for alive in self.view.members.values())
+        return min(PER_FELLOW_S * (fellows - 1), NEWCOMER_S)
 
     def _do_seldom(self, effect: MembershipEffect) -> None:
         match effect:
@@ -542,14 +554,14 @@ class Members:
         if route is not None:
             self._probes.probe(node_id, route)
 
-    def _member_changed(self, change: NotifyMember) -> None:
+    def _member_changed(self, change: NotifyMember, newcomer_s: float) -> None:
         kind, alive = change.kind, change.alive
         self._was_near |= self.machine.view.is_near
         node_id = alive.node_id
         if kind not in ENDS:
             is_new = self.strangers.pop(node_id, None) is None and not self.allowed.by_name(node_id)
             if is_new and kind is MemberEventKind.JOINED:
-                self._outgoing.joined(node_id)
+                self._outgoing.joined(node_id, newcomer_s)
             try:
                 self.allowed.admit_by_statement(alive, self._verifier, now_ms())
             except CertificateRefused as refusal:
@@ -577,6 +589,8 @@ class Members:
 
 
 NEWCOMER_S: Final = 10.0  # how long a new member may refuse our connections because it has no view yet
+TOGETHER_MS: Final = 60_000  # nodes that have started within this time may join in one view
+PER_FELLOW_S: Final = 0.02  # for each of them to get that view
 DISTINCT: Final = 64  # waiting frames of one kind for a connection; of the kinds below, only the newest waits
 REPLACEABLE: Final = (Heartbeat, Hello, ViewNotice, ViewRequest)
 
@@ -589,7 +603,7 @@ class Outgoing:
         self._routes = routes
         self._incidents = incidents
         self._clock = clock
-        self._newcomers: dict[str, float] = {}  # the times since when nodes have been members that may not know us yet
+        self._newcomers: dict[str, float] = {}  # until when new members may not know us yet
         self._encoded: tuple[MembershipMessage | None, bytes] = (None, b"")
         self._encoded_update: tuple[MembershipMessage | None, bytes] = (None, b"")
         self._sent = 0
@@ -602,17 +616,17 @@ class Outgoing:
         """
         kind = type(message).__name__
         if isinstance(message, REPLACEABLE):
-            since = self._newcomers.get(to.node_id)
-            if since is not None and self._clock() - since < NEWCOMER_S:
+            until = self._newcomers.get(to.node_id)
+            if until is not None and self._clock() < until:
                 return
         else:
             self._sent += 1
             kind = f"{kind} {self._sent % DISTINCT}"
         self._routes.send(to, kind, self._encode(message), is_member=is_member)
 
-    def joined(self, node_id: str) -> None:
-        """Remember a new member that does not know us yet."""
-        self._newcomers[node_id] = self._clock()
+    def joined(self, node_id: str, wait_s: float | None = None) -> None:
+        """Remember a new member that may not know us for so long, by default for ``NEWCOMER_S``."""
+        self._newcomers[node_id] = self._clock() + (NEWCOMER_S if wait_s is None else wait_s)
 
     def knows_us(self, node_id: str) -> None:
         """Note that a node has sent us a message, or is gone."""

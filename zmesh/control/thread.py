@@ -19,7 +19,7 @@ from typing import Final, Unpack
 
 import zmq
 
-from zmesh.config import Timings
+from zmesh.config import Timings, slowness_of
 from zmesh.control.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
 from zmesh.control.connections import ControlLinks, Reactor
 from zmesh.control.introduction import FindAuthority, Introductions, IntroductionServer
@@ -79,7 +79,7 @@ class ControlPlane:
         self._is_informed = trusted
         self._incidents = IncidentLog(notify)
         self.allowed = AllowList()
-        self.zap = ZapHandler(context, self.allowed, self._incidents, now_ms)
+        self.zap = ZapHandler(context, self.allowed, self._incidents, now_ms, slowness=slowness_of(timings))
         self.loop: ControlLoop | None = None
         self._thread: threading.Thread | None = None
 

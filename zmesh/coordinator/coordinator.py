@@ -197,6 +197,7 @@ class Coordinator:
         node_id, incarnation = record.node_id, record.incarnation
         self._links.set_peer(node_id, incarnation, _address(notice, record.data_port, record.tls_port))
         self._links.renew(node_id)
+        self._messenger.groups.set_size(notice.members)
         self._messenger.groups.connect(record, _address(notice, record.publish_port), is_wide=notice.is_wide)
 
     # -- absent nodes --------------------------------------------------------------------------------------------------

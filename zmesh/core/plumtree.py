@@ -915,7 +915,7 @@ class Overlay:
     ) -> None:
         """``may_be`` tells whether a member can be a neighbour at all. ``first_try_s`` applies until one answers."""
         self.try_s = first_try_s
-        self._least_try_s = least_try_s
+        self._least_try_s, self._longest_try_s = least_try_s, max(LONGEST_TRY_S, first_try_s)
         self.node_id = node_id
         self._rings = rings
         self._may_be = may_be
@@ -947,7 +947,7 @@ class Overlay:
 
     def _answered(self, now: float, tried: _Candidate) -> None:
         if tried.try_s and not tried.answers:
-            needed_s = min(TRY_ANSWERS * (now - tried.at), LONGEST_TRY_S)
+            needed_s = min(TRY_ANSWERS * (now - tried.at), self._longest_try_s)
             self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._least_try_s)
         tried.answers = True
         self._due = now

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final
 
 from msgspec.structs import replace
@@ -158,7 +159,7 @@ class MeshInventory:
 
     async def keep(self) -> None:
         """Store contacts, and exchange news with the other holders of the authority. Runs until cancelled."""
-        all_at, store_at, told = 0.0, 0.0, None
+        all_at, store_at, stored_at, told = 0.0, 0.0, -inf, None
         others: list[NodeRecord] = []
         while True:
             if not others:  # else other processes may change the ledger, and nobody announces that
@@ -172,8 +173,9 @@ class MeshInventory:
             if self._runtime.clock() >= all_at:
                 all_at = self._runtime.clock() + CONTACT_S
                 self._note_all()
+            store_at = stored_at + PER_NODE_S * len(self._registry.names())  # by the present size: joins come first
             if self._heard and self._runtime.clock() >= store_at:
-                store_at = self._runtime.clock() + PER_NODE_S * len(self._registry.names())
+                stored_at = self._runtime.clock()
                 await self.store()
             others = self._other_holders() if self._is_holder() else []
             if not others:

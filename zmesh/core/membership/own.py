@@ -185,6 +185,9 @@ class OwnMembership:
             self._reset()
         if len(state.view) > 1 and not self.is_out:
             self._proposals.put(state.own)
+        elif len(state.view) == 1 and self.seeds:
+            self._hello_at = state.now  # a join that still waits for others then needs no second view for this change
+            self._settle_due()
 
     def _reset(self) -> None:
         """Reset the state after a new incarnation: events of the last one are void."""

@@ -39,7 +39,7 @@ from zmesh.messaging.link import Link, LinkTable
 from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.process.alarms import earliest
+from zmesh.process.alarms import PULSE_S, earliest
 from zmesh.wire.control import LeaveTree, SignedFrame, decode_tree, encode_tree
 from zmesh.wire.data import Kind, Run, terms_of
 from zmesh.wire.limits import INLINE_BYTES
@@ -79,12 +79,13 @@ class BroadcastTrees:
         self.seal = seal
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
+        self._slowness = runtime.alarms.pulse_s / PULSE_S  # see ``slowness_of``
         self._overlay = Overlay(
             runtime.node_id,
             self._rings,
             self._may_be_neighbour,
-            first_try_s=runtime.patient(FIRST_TRY_S),
-            least_try_s=runtime.patient(TRY_S),
+            first_try_s=runtime.patient(FIRST_TRY_S * self._slowness),
+            least_try_s=runtime.patient(TRY_S * self._slowness),
         )
         self._is_dormant = True
         self._is_client = False
@@ -146,7 +147,7 @@ class BroadcastTrees:
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
         self._is_dormant = not self.machine.trees.positions()
-        self._new_until = self._runtime.clock() + self._runtime.patient(GREETED_S)
+        self._new_until = self._runtime.clock() + self._runtime.patient(GREETED_S * self._slowness)
         self._overlay.changed(self._runtime.clock())
 
     def act_as_client(self) -> None:
@@ -360,6 +361,7 @@ class BroadcastTrees:
     # -- effects -------------------------------------------------------------------------------------------------------
 
     def _do(self, effects: Iterable[TreeEffect]) -> None:
+        self._runtime.alarms.stir()
         for effect in effects:
             if isinstance(effect, SendTo):
                 self._send(effect.neighbour, effect.message)

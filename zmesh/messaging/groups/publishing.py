@@ -89,7 +89,8 @@ GROUP_TIMEOUT_S: Final = 2.0  # how long joining and leaving wait for the peers 
 MAX_GROUPS: Final = 10_000  # in use at a time: each takes some kB here and at every subscriber
 ROOM_INTERVAL_S: Final = 0.1  # between two searches for unused groups, when there are too many
 SUBSCRIBE_TIMEOUT_S: Final = 2.0  # many round trips and handshakes
-FIRST_TIMEOUT_S: Final = 10.0  # in a wide mesh, all nodes must first get the announcement and connect
+FIRST_TIMEOUT_S: Final = 10.0  # with more than a few members, all must first get the announcement and connect
+FEW_MEMBERS: Final = 8  # so many subscribe to each other at once, which spares their first publication that wait
 PAUSE_S: Final = 0.002  # a publisher that never has to wait lets the loop run this often, if viewers depend on that
 PAUSE_TURNS: Final = 4  # to read their requests, choose a round, start its task, and send it
 QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
@@ -184,6 +185,7 @@ class Groups:
         self._pauses = Pauses(runtime.incidents)
         self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
         self._is_wide = False
+        self._has_few_members = True
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
         plane.dispatcher.register_topic_notes(self._receive_notes)
@@ -381,7 +383,7 @@ class Groups:
         if not self._is_announced:
             self._is_announced = True
             self._announce_publisher()
-        is_first = self._is_wide and not self._has_begun
+        is_first = (self._is_wide or not self._has_few_members) and not self._has_begun
         await self.publisher.wait_for_subscribers(
             self._runtime.patient(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
         )
@@ -574,15 +576,19 @@ class Groups:
         self._away.pop(node_id, None)
 
     def _connect(self, record: NodeRecord, address: PeerAddress | None, *, is_in_groups: bool) -> None:
-        """In a wide mesh, subscribe only to peers that publish to groups, and only if an agent here is in a group."""
-        if not self._is_wide or (record.publishes and is_in_groups):
-            self.subscriptions.connect(
-                record.node_id, record.incarnation, address, keeps_newest=record.parcel_bytes > 0
-            )
+        """Among many, subscribe only to peers that publish; in a wide mesh only if an agent here is in a group."""
+        present = self.subscriptions.peers.get(record.node_id)
+        is_kept = present is not None and present.incarnation == record.incarnation
+        is_needed = record.publishes or self._has_few_members or is_kept
+        if (record.publishes and is_in_groups) if self._is_wide else is_needed:
+            self._subscribe_at(record, address)
         else:
             self.subscriptions.disconnect(record.node_id)  # from an earlier incarnation, perhaps
             if record.publishes:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
+
+    def _subscribe_at(self, record: NodeRecord, address: PeerAddress | None) -> None:
+        self.subscriptions.connect(record.node_id, record.incarnation, address, keeps_newest=record.parcel_bytes > 0)
 
     def _connect_all(self, *, is_in_groups: bool) -> None:
         for record, address in self._peers.values():
@@ -596,10 +602,17 @@ class Groups:
         self._is_wide = is_wide
         if is_wide:
             self.trees.turn_on(self.subscriptions.stop_broadcasts())
+            self._connect_all(is_in_groups=self._is_in_groups)
         else:
             self.trees.turn_off()
             self.subscriptions.start_broadcasts()
-        self._connect_all(is_in_groups=self._is_in_groups)
+            for record, address in self._peers.values():  # all: a broadcast along the trees is not announced
+                if record.node_id not in self._away:
+                    self._subscribe_at(record, address)
+
+    def set_size(self, members: int) -> None:
+        """Set the number of members, for the peers that are added from now on."""
+        self._has_few_members = members <= FEW_MEMBERS
 
     def peer_away(self, node_id: str) -> None:
         """Stop waiting for a peer that is dead or has left, until it returns."""
