@@ -156,6 +156,18 @@ def test_a_bundle_of_wrong_sizes_is_refused(sizes: list[int], attached: int, rea
     run(steps)
 
 
+def test_each_agent_is_charged_for_its_own_part_of_a_large_frame() -> None:
+    async def steps(bench: Bench) -> None:
+        bench.plane.mailboxes.open(9, None, 1, 1000, Overflow.BLOCK)
+        runs = [Run(Kind.MESSAGE, 9, 7, 1, 1, 0, [b""]), Run(Kind.MESSAGE, 8, 7, 1, 1, 0, [b"small"] * 99)]
+        size = 1 << 18
+        frame = with_bundle(Frame(WIRE_VERSION, 5, 0, 1, 1, 0, 0, 0, runs), [size])
+        bench.plane.links.receive_frame("b", encode(frame), bytes(size))
+        assert bench.plane.mailboxes[9].backlog.first().share >= size
+
+    run(steps)
+
+
 def test_a_bundle_ends_where_the_credit_does() -> None:
     async def steps(bench: Bench) -> None:
         pair = Pair(bench)

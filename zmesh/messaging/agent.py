@@ -172,13 +172,15 @@ class Agent:
             and message_type is route.message_type
             and (budget := (outbox := route.outbox).budget) > 0
             and type(payload) is bytes
-            and (size := len(payload)) <= self._inline_bytes
         ):
-            (route.payloads or outbox.open_run(route)).append(payload)
-            outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
-            number = outbox.next_record
-            outbox.next_record = number + 1
-            return Receipt(outbox, number)
+            if (size := len(payload)) <= self._inline_bytes:
+                (route.payloads or outbox.open_run(route)).append(payload)
+                outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
+                number = outbox.next_record
+                outbox.next_record = number + 1
+                return Receipt(outbox, number)
+            number = outbox.add_to_bundle(route, payload) if size <= self._most_bytes else 0
+            receipt = Receipt(outbox, number) if number else None
         else:
             receipt = self._routes.send_at_once(self.agent_id, to, payload, priority, ttl_ms, message_type)
         return receipt or await self._messenger.send(self, to, payload, priority, ttl_ms, message_type)

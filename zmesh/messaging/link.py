@@ -99,7 +99,6 @@ class Link(Outbox):
         "_alarms",
         "_bundle",
         "_bundle_end",
-        "_bundle_room",
         "_burst",
         "_burst_until",
         "_chunk_lock",
@@ -157,7 +156,6 @@ class Link(Outbox):
         self._chunk_lock = PriorityLock()  # the receiver joins the chunks of one message at a time
         self._bundle: list[bytes] = []  # the payloads of the first records that wait for the flush
         self._bundle_end = 0  # the number that a record must have to join them
-        self._bundle_room = 0  # bytes that may join them
         self._peer_takes_bundles = False
         self._burst = 0  # large payloads that have followed each other closely
         self._burst_until = -inf
@@ -177,7 +175,7 @@ class Link(Outbox):
             self._flush_bare()
         if self.runs:
             runs, first = self.take_runs(), self.sending.next_record
-            count, self.frame_bytes = self.next_record - first, FRAME_BYTES
+            count = self.next_record - first
             if self._bundle:
                 bundle, self._bundle = self._bundle, []
                 sizes = list(map(len, bundle))
@@ -188,6 +186,8 @@ class Link(Outbox):
             # Requests and answers stay in small frames, so that both sides work at the same time.
             if self.budget <= 0 and len(data) > count * BURST_RECORD_BYTES and not REQUEST <= runs[0].kind <= FAILURE:
                 self.frame_bytes = BURST_FRAME_BYTES
+            else:
+                self.frame_bytes = FRAME_BYTES
             self._commit(count, len(data), (data,))
 
     def _flush_bare(self) -> None:
@@ -288,41 +288,40 @@ class Link(Outbox):
         return self._send_whole(route, payload, correlation, label)
 
     def _count_burst(self) -> None:
-        self._burst = self._burst + 1 if self._clock() <= self._burst_until else 0
+        if self._clock() <= self._burst_until:
+            self._burst += 1
+        else:  # one pause does not end a burst: the process may have been interrupted
+            self._burst = BURST_AFTER - 1 if self._burst >= BURST_AFTER else 0
 
     def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
         """Send a payload that needs no chunks, or begin a bundle with it. Returns the number of its record."""
-        if self._burst >= BURST_AFTER and self._peer_takes_bundles and label is None and self.closed is None:
-            self._begin_bundle()
+        if self._burst >= BURST_AFTER and self._peer_takes_bundles and label is None and len(payload) <= BUNDLED_BYTES:
+            if self._bundle_end != self.next_record or not self._bundle:
+                if self.runs:
+                    self.flush()  # a bundle belongs to the first records of its frame
+                self._bundle_end, self.frame_bytes = self.next_record, BURST_FRAME_BYTES
+                self.refill(self.sending.room_bytes)
+            self._burst_until = self._clock() + BURST_GAP_S
             if number := self.add_to_bundle(route, payload, correlation):
                 return number
         number = self._send_chunk(route, memoryview(payload), 0, correlation, label)
         self._burst_until = self._clock() + BURST_GAP_S
         return number
 
-    def _begin_bundle(self) -> None:
-        """The records of a frame share its credit equally. So few small ones may follow a bundle, and none lead it."""
-        if self.runs:
-            self.flush()
-        room, self.frame_bytes = self.sending.room_bytes, FRAME_BYTES
-        self.refill(room)
-        self._bundle_end, self._bundle_room = self.next_record, min(room, BURST_FRAME_BYTES)
-        self._burst_until = self._clock() + BURST_GAP_S
-
     def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
         number, size, now = self.next_record, len(payload), self._clock()
-        if number != self._bundle_end or self._bundle_room <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
+        if number != self._bundle_end or self.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
             return 0
         (route.payloads or self.open_run(route)).append(b"")
         if correlation is not None:
             self.correlations.append(correlation)
         self._bundle.append(payload)
         self._bundle_end = self.next_record = number + 1
-        self._burst_until = now + BURST_GAP_S
         self.budget -= size
-        self._bundle_room -= size
-        if self._bundle_room <= 0:
-            self._begin_bundle()
+        if self.budget <= 0:
+            self.flush()
+            now = self._clock()
+        self._burst_until = now + BURST_GAP_S
         return number
 
     def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
@@ -486,7 +485,7 @@ class Link(Outbox):
         if not frame.runs and frame.receiver_session == self.session:  # no other process will accept this session
             self._peer_takes_bundles = frame.bundle is not None
             if frame.bundle is None:
-                self._bundle_room = 0
+                self._bundle_end = 0
         if flags & FLAG_PROBE:
             self.inbound.state.probed(now, frame.first)
         elif frame.runs:
@@ -707,7 +706,7 @@ class Link(Outbox):
                 to_agent=to_agent,
             )
         super().close(error)
-        self._bundle, self._bundle_room = [], 0
+        self._bundle = []
         self._receipts.fail(error)
         self._leaving.fail(error)
         self._dispatcher.end_session(self, error)
@@ -758,21 +757,23 @@ class InboundSession:
             state.consumed(now, size - self._deliver_part(frame, share, attachment or b"", outbox))
             return True
         if len(runs) > 1 or frame.age_ms:
-            held = self._deliver_runs(now, frame, share, outbox)
+            held = self._deliver_runs(now, frame, size, share, outbox)
         else:
-            held = self._deliver(outbox, run, frame.first, frame.timestamp, share, self)
-        state.consumed(now, size - held * share)
+            held = share * self._deliver(outbox, run, frame.first, frame.timestamp, share, self)
+        state.consumed(now, size - held)
         return True
 
-    def _deliver_runs(self, now: float, frame: ReceivedFrame, share: int, outbox: Outbox) -> int:
-        """Returns how many of the records still hold their credit."""
-        held = 0
+    def _deliver_runs(self, now: float, frame: ReceivedFrame, size: int, share: int, outbox: Outbox) -> int:
+        """Returns the bytes of credit that the records still hold."""
+        held, is_large = 0, size > 2 * FRAME_BYTES
         for run, first in _urgent_first(frame):
+            if is_large:  # else a mailbox would count its large messages as small, because other agents got many such
+                share = sum(map(len, run.payloads)) // len(run.payloads) + 1
             # The run may have waited for a connection, and for the handlers of the runs before it in the frame.
             has_ttl = run.ttl_ms and not REPLY <= run.kind <= FAILURE  # as in ``_expiry_of``
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, run, first, outbox):
-                held += self._deliver(outbox, run, first, frame.timestamp, share, self)
+                held += share * self._deliver(outbox, run, first, frame.timestamp, share, self)
         return held
 
     def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:

@@ -28,10 +28,9 @@ UNENDING: Final = 1 << 30  # the key alone decides
 class MessageRoutes:
     """The routes of one agent, or those of ``AgentNetwork.send_message``, until the mesh changes."""
 
-    __slots__ = ("_max_message_bytes", "_traced", "by_agent", "by_capability", "most_bytes")
+    __slots__ = ("_traced", "by_agent", "by_capability", "most_bytes")
 
     def __init__(self, max_message_bytes: int) -> None:
-        self._max_message_bytes = max_message_bytes
         self.most_bytes = min(max_message_bytes, INLINE_BYTES)  # of a message that is sent at once
         # ``Agent.send`` appends to these without a further look, so none has a trace or leads to a full mailbox.
         self.by_agent: dict[object, Route] = {}
@@ -49,7 +48,7 @@ class MessageRoutes:
         trace: TraceHeaders | None = None,
         label: Label | None = None,
     ) -> Receipt | None:
-        """Append a message to its outbox. Returns None if it has no route yet, needs a frame, or has to wait.
+        """Append a message to its outbox. Returns None if it has no route yet, is large, or has to wait.
 
         Either all messages of these routes have a ``label``, or none has. Raises ``UsageError``, ``UnknownAgent``.
         """
@@ -59,15 +58,9 @@ class MessageRoutes:
             return None if found is None else found.send(payload, priority, ttl_ms, message_type, trace)
         routes = self.by_agent if trace is None else self._traced
         route = routes.get(to)
-        if route is None or type(payload) is not bytes:
+        if route is None or type(payload) is not bytes or len(payload) > self.most_bytes:
             return None
         outbox = route.outbox
-        if len(payload) > self.most_bytes:
-            if label is not None or len(payload) > self._max_message_bytes or to in outbox.full_mailboxes:
-                return None
-            route = routes[to] = on_terms(route, from_agent, priority, ttl_ms, message_type, trace)
-            number = outbox.add_to_bundle(route, payload)
-            return Receipt(outbox, number) if number else None
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not has_room(outbox, to):
             return None
         route = routes[to] = on_terms(route, from_agent, priority, ttl_ms, message_type, trace)
