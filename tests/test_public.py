@@ -37,7 +37,7 @@ def exported() -> dict[object, set[str]]:
     return found
 
 
-LOADED_LATE = {"State": zmesh.State, "Coordination": zmesh.Coordination}
+LOADED_LATE = {name: getattr(zmesh, name) for name in ("State", "Coordination", "Job", "Jobs", "JobStatus", "JobStep")}
 
 
 def classes_in(annotation) -> Iterator[type]:

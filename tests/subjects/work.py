@@ -21,7 +21,7 @@ from zmesh.errors import LockLost, MinorityPartition, PeerError, UnknownAgent
 from zmesh.model import AgentMessage
 from zmesh.state.strong.store import Lock, StrongValue
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
-from zmesh.testing.simulation import CoroutineProcess, Place
+from zmesh.testing.simulation import CoroutineProcess, Main, Place
 from zmesh.testing.world import Host, World
 
 STEP_S: Final = 0.1  # between two steps of the work
@@ -94,13 +94,20 @@ class Book(Struct):
         ]
 
 
-class WorkProcess(CoroutineProcess):
+class Leaver(CoroutineProcess):
+    """A node that can be told to leave, or to rest."""
+
+    def __init__(self, host: Host, main: Main) -> None:
+        super().__init__(host, main)
+        self.leaving = asyncio.Event()
+        self.place: Place | None = None
+
+
+class WorkProcess(Leaver):
     """A node that offers all work, until it is told to leave."""
 
     def __init__(self, host: Host, book: Book) -> None:
         super().__init__(host, self._offer)
-        self.leaving = asyncio.Event()
-        self.place: Place | None = None
         self._book = book
 
     async def _offer(self, place: Place) -> None:
@@ -146,12 +153,12 @@ class WorkProcess(CoroutineProcess):
             book.end(shift)
 
 
-def _process(world: World, fault: Fault) -> WorkProcess | AccountsProcess | None:
+def _process(world: World, fault: Fault) -> Leaver | None:
     process = world.host(fault.hosts[0]).process
-    return process if isinstance(process, WorkProcess | AccountsProcess) and process.place is not None else None
+    return process if isinstance(process, Leaver) and process.place is not None else None
 
 
-def _set_maintenance(process: WorkProcess | AccountsProcess, is_on: bool) -> None:
+def _set_maintenance(process: Leaver, is_on: bool) -> None:
     if process.place is not None and process.place.network.is_joined:
         process.place.network.set_maintenance(is_on)
 
@@ -262,13 +269,11 @@ class Account:
         return b"%d" % balance
 
 
-class AccountsProcess(CoroutineProcess):
+class AccountsProcess(Leaver):
     """A node that offers the accounts, and pays into them, until it is told to leave."""
 
     def __init__(self, host: Host, ledger: Ledger) -> None:
         super().__init__(host, self._serve)
-        self.leaving = asyncio.Event()
-        self.place: Place | None = None
         self._ledger = ledger
 
     async def _serve(self, place: Place) -> None:

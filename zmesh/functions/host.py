@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 from collections.abc import Callable
@@ -26,8 +27,9 @@ _in_thread = threading.local()
 
 
 def is_serving_here() -> bool:
-    """Whether a node whose event loop runs in this thread serves functions."""
-    return any(functions._servers for functions in getattr(_in_thread, "serving", ()))
+    """Whether a node whose event loop runs in this thread now serves functions."""
+    loop, serving = asyncio.get_running_loop(), getattr(_in_thread, "serving", ())
+    return any(server.threads.loop is loop for functions in serving for server in functions._servers)
 
 
 class Functions:

@@ -55,7 +55,10 @@ class Server:
             check_durable_name(self.name)
         raises = tuple(kind.__name__ for kind in marks.raises)
         info = msgspec.structs.replace(signature.describe(), raises=raises, durable=marks.durable)
-        self._description = msgspec.json.encode(info)
+        fields = msgspec.structs.asdict(info)
+        if not marks.durable:
+            del fields["durable"]
+        self._description = msgspec.json.encode(fields)
         self.metadata = {MARK_KEY: hash_of(self._description)}
         self.places: Places | None = None
         if marks.concurrency:

@@ -67,6 +67,7 @@ SUBJECTS: Final = {
     "strong": "tests.subjects.strong:StrongSubject",
     "work": "tests.subjects.work:WorkSubject",
     "keyed": "tests.subjects.work:KeyedSubject",
+    "jobs": "tests.subjects.jobs:JobsSubject",
     "guards": "tests.subjects.guards:GuardsSubject",
     "mesh": "tests.subjects.mesh:MeshSubject",
     "mesh-small": "tests.subjects.mesh:SmallMeshSubject",
