@@ -17,8 +17,8 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cache, lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, cast
+from functools import cache, cached_property, lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -30,10 +30,11 @@ if TYPE_CHECKING:
     from opentelemetry import context, propagate, trace  # noqa: TC004  # ``_import_api`` imports them
     from opentelemetry.context import Context
     from opentelemetry.propagators.textmap import TextMapPropagator
-    from opentelemetry.trace import Span, SpanKind, Tracer
+    from opentelemetry.trace import Span, SpanContext, SpanKind, Tracer
 
 API: Final = "opentelemetry.trace"
 MAX_REMEMBERED: Final = 10_000  # messages whose traces ``AgentNetwork.why`` can name
+MAX_DESCRIPTIONS: Final = 1024  # kinds of spans whose names and attributes a process remembers
 FIRST_RANDOM_ID: Final = 10**11  # such ids are left out of the names of spans, by which tools group and count them
 EVERYBODY: Final = "everybody"  # the destination of a broadcast
 TraceHeaders = dict[str, str]  # such as "traceparent": what OpenTelemetry's propagators make and read
@@ -53,6 +54,7 @@ _BUFFERS: Final = (bytes, bytearray, memoryview)
 
 # Set by ``_import_api``.
 _current_context: Callable[[], Context]
+_unread_span: Callable[[TraceHeaders], Span]
 _SPAN_KEY: str  # under which a context has its span
 _CLIENT: SpanKind
 _SERVER: SpanKind
@@ -251,7 +253,7 @@ class Tracing:
 
     def enter(self, message: AgentMessage) -> None:
         """Within the scope of ``OWN_TRACES``: change to the trace of this message."""
-        context.attach(_context_of(message.trace_headers))
+        context.attach(context.Context({_SPAN_KEY: _unread_span(message.trace_headers)}))
 
     def handling(self, message: AgentMessage, *, is_request: bool) -> AbstractContextManager[None]:
         """Run the handler of a message in a span, or at least in the trace that the message belongs to."""
@@ -286,8 +288,12 @@ class Tracing:
     def _received_with(self, headers: TraceHeaders) -> TraceContext:
         known = self._receiving
         if known is None or known.headers != headers:
-            where = _context_of(headers)
-            is_dropped = _SPAN_KEY in where and self._is_dropped(cast("Span", where[_SPAN_KEY]))
+            if (found := _lone_parent(headers)) is None:
+                where = _context_of(headers)
+                is_dropped = self._is_dropped(trace.get_current_span(where))
+            else:
+                where = context.Context({_SPAN_KEY: _unread_span(headers)})
+                is_dropped = self._follows_parents and not int(found[3], 16) & SAMPLED
             known = self._receiving = TraceContext(where, headers, is_dropped)
         return known
 
@@ -361,23 +367,32 @@ class Tracing:
         where: Context,
         from_agent: int,
     ) -> Span | None:
-        """The names are those of OpenTelemetry's conventions for messaging."""
         if self._tracer is None:
             return None
-        destination = EVERYBODY if to is None else to.name if isinstance(to, Capability) else str(to)
-        attributes: dict[str, str | int] = {
-            "messaging.system": "zmesh",
-            "messaging.operation.name": operation,
-            "messaging.operation.type": operation_type,
-            "messaging.destination.name": destination,
-            "messaging.client.id": self._node_id,
-            "messaging.message.body.size": len(payload) if isinstance(payload, _BUFFERS) else 0,
-            "zmesh.from_agent": str(from_agent),
-        }
-        is_random = isinstance(to, int) and to >= FIRST_RANDOM_ID
-        return self._tracer.start_span(
-            operation if is_random else f"{operation} {destination}", where, kind, attributes
-        )
+        if isinstance(to, Capability):
+            to = to.name
+        is_valid = type(from_agent) is int and (type(to) in (int, str) or to is None)  # else it may have no hash
+        describe = _description if is_valid else _description.__wrapped__
+        name, attributes = describe(self._node_id, operation, operation_type, to, from_agent)
+        size = len(payload) if isinstance(payload, _BUFFERS) else 0
+        return self._tracer.start_span(name, where, kind, {**attributes, "messaging.message.body.size": size})
+
+
+@lru_cache(MAX_DESCRIPTIONS)
+def _description(
+    node_id: str, operation: str, operation_type: str, to: int | str | None, from_agent: int
+) -> tuple[str, dict[str, str]]:
+    """The name of a span and its attributes, by OpenTelemetry's conventions for messaging."""
+    destination = EVERYBODY if to is None else str(to)
+    is_random = isinstance(to, int) and to >= FIRST_RANDOM_ID
+    return operation if is_random else f"{operation} {destination}", {
+        "messaging.system": "zmesh",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation_type,
+        "messaging.destination.name": destination,
+        "messaging.client.id": node_id,
+        "zmesh.from_agent": str(from_agent),
+    }
 
 
 def limited(headers: Mapping[str, str]) -> TraceHeaders:
@@ -412,7 +427,7 @@ def _import_api() -> None:
 @cache
 def _look_up() -> None:
     """Look up once what each message needs."""
-    global _current_context, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER  # they are imports
+    global _current_context, _unread_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER  # they are imports
     context.detach(token := context.attach(context.get_current()))
     variable = getattr(token, "var", None)
     # ``get_current`` reads this variable, in two calls of Python that would cost each message a tenth more.
@@ -420,6 +435,24 @@ def _look_up() -> None:
     (_SPAN_KEY,) = trace.set_span_in_context(trace.INVALID_SPAN, context.Context())
     kinds = trace.SpanKind
     _CLIENT, _SERVER, _PRODUCER, _CONSUMER = kinds.CLIENT, kinds.SERVER, kinds.PRODUCER, kinds.CONSUMER
+
+    class UnreadSpan(trace.NonRecordingSpan):
+        """The parent that headers name. They are read when it is first used, which most handlers never do."""
+
+        def __init__(self, headers: TraceHeaders) -> None:
+            self._headers = headers
+
+        @cached_property
+        def _found(self) -> SpanContext:
+            return trace.get_current_span(_context_of(self._headers)).get_span_context()
+
+        def get_span_context(self) -> SpanContext:
+            return self._found
+
+        def __repr__(self) -> str:
+            return f"NonRecordingSpan({self._found!r})"
+
+    _unread_span = UnreadSpan
 
 
 def _follows_parents(sampler: Any) -> bool:
@@ -454,12 +487,14 @@ def _headers_of(span: Span, where: Context, if_unsampled: type[TraceHeaders] = d
     return limited(headers) or None
 
 
-def _context_of(headers: Mapping[str, str]) -> Context:
-    if not headers:
-        return context.Context()
+def _lone_parent(headers: Mapping[str, str]) -> re.Match[str] | None:
     found = _TRACEPARENT.fullmatch(headers.get("traceparent", "")) if len(headers) == 1 else None
-    if found is None or not _is_w3c(propagate.get_global_textmap()):
-        return propagate.extract(headers, context.Context())
+    return found if found is not None and _is_w3c(propagate.get_global_textmap()) else None
+
+
+def _context_of(headers: Mapping[str, str]) -> Context:
+    if (found := _lone_parent(headers)) is None:
+        return propagate.extract(headers, context.Context()) if headers else context.Context()
     trace_id, span_id, flags = found.groups()
     parent = trace.SpanContext(int(trace_id, 16), int(span_id, 16), True, trace.TraceFlags(int(flags, 16)))
     return context.Context({_SPAN_KEY: trace.NonRecordingSpan(parent)})
