@@ -182,14 +182,6 @@ class TopicPublisher:
                 acked = subscriber.position
         return acked
 
-    @property
-    def is_behind(self) -> bool:
-        """Whether some subscriber lacks a message."""
-        for subscriber in self.subscribers.values():  # noqa: SIM110  # a generator would cost four times as much
-            if subscriber.position < self.next_record:
-                return True
-        return False
-
     def active(self) -> list[str]:
         """The subscribers that publishing waits for."""
         return [node_id for node_id, s in self.subscribers.items() if not s.lagging and node_id not in self._away]
@@ -255,17 +247,22 @@ class TopicPublisher:
         if self.subscribers.pop(node_id, None) is not None:
             self.release()
 
-    def receive_position(self, now: float, node_id: str, position: int) -> None:
-        """Note that a subscriber has every message below ``position``."""
-        subscriber = self._subscriber(now, node_id, position)
-        if not subscriber.position < position <= self.next_record:
-            return
-        subscriber.position = position
-        subscriber.progress_at = now
-        subscriber.lagging = False
-        subscriber.tail_wait_s = TAIL_WAIT.first_s
-        subscriber.tail_at = now + TAIL_WAIT.first_s
-        self.release()
+    def receive_position(self, now: float, node_id: str, position: int) -> bool:
+        """Note that a subscriber has every message below ``position``. Returns whether all have all messages now."""
+        subscriber, end = self.subscribers.get(node_id) or self._subscriber(now, node_id, position), self.next_record
+        if subscriber.position < position <= end:
+            subscriber.position = position
+            subscriber.progress_at = now
+            subscriber.lagging = False
+            subscriber.tail_wait_s = wait_s = TAIL_WAIT.first_s
+            subscriber.tail_at = now + wait_s
+        for subscriber in self.subscribers.values():
+            if subscriber.position < end:
+                self.release()
+                return False
+        self._held.clear()
+        self.held_bytes = 0
+        return True
 
     def receive_repair_request(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Send a subscriber the held frames from ``position`` on."""

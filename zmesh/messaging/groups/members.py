@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import count, repeat
 from types import MappingProxyType
 from typing import Final, Protocol
 
@@ -29,19 +30,21 @@ from zmesh.messaging.outbox import (
     PRIORITIES,
     Origin,
     ReceivedMessage,
+    message_ids,
     messages_with_terms,
-    published_messages,
+    of_trace,
     retained_messages,
 )
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.messaging.tracing import NO_TRACE
-from zmesh.model import MessagePriority, MissedMessages
+from zmesh.model import MessagePriority, MessageType, MissedMessages
 from zmesh.security.sealing import purpose_of_publication, sealed_purpose
 from zmesh.wire.data import (
     SEALED,
     BroadcastTerms,
     TopicRun,
     TracedTopicRun,
+    TraceHeaders,
     trace_of,
 )
 
@@ -51,6 +54,7 @@ logger = logging.getLogger("zmesh.publish")
 # -- topics ------------------------------------------------------------------------------------------------------------
 
 NORMAL, HIGH = int(MessagePriority.NORMAL), int(MessagePriority.HIGH)
+_TYPE, _RANK = MessageType.BROADCAST, MessagePriority.NORMAL  # looked up once
 
 BROADCAST_TOPIC: Final = b"*\0"
 GROUP: Final = b"g"[0]  # the first byte of a group's topic
@@ -121,6 +125,33 @@ def opened_record(runtime: NodeRuntime, origin: Origin, record: Record) -> Recor
     note = partial(runtime.losses.note, from_node=origin.node_id, from_agent=record.from_agent)
     note(LossCause.REFUSED, origin.id_prefix, record.number, detail=detail)
     return None
+
+
+def published_messages(
+    run: TopicRun, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
+) -> Iterator[ReceivedMessage]:
+    """The messages of a run published to a topic, made one by one when they are needed."""
+    payloads, sender, keys = run.payloads, run.from_agent, run.keys
+    messages: Iterator[ReceivedMessage]
+    if len(payloads) == 1 and keys is None:
+        name = f"{origin.id_prefix}{first:x}"
+        messages = iter((ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, origin, first),))
+    else:
+        messages = map(
+            ReceivedMessage,
+            repeat(sender),
+            repeat(None),
+            payloads,
+            repeat(_TYPE),
+            repeat(timestamp),
+            repeat(0),
+            repeat(_RANK),
+            message_ids(origin.id_prefix, first, len(payloads)),
+            repeat(origin),
+            count(first),
+            *(() if keys is None else (repeat(None), repeat(None), repeat(False), keys)),
+        )
+    return messages if trace is None else of_trace(messages, trace)
 
 
 def with_priority(messages: Iterable[ReceivedMessage], priority: int) -> Iterator[ReceivedMessage]:
@@ -243,7 +274,7 @@ class LocalMembers:
             wanted[agent_id] = max(wanted.get(agent_id, 0), *by_pattern, 0)
         return wanted
 
-    def deliver(
+    def deliver(  # noqa: C901  # each further call would slow every frame
         self,
         topic: bytes,
         origin: Origin,
@@ -264,7 +295,8 @@ class LocalMembers:
                 return 0
             frame = opened
         mailboxes, first, runs = self._mailboxes, frame.first, frame.runs
-        members, laggards = self._receivers_of(topic), self.laggards
+        members, laggards = self._found.get(topic) or self._receivers_of(topic), self.laggards
+        is_plain = frame.terms is None and frame.priority == NORMAL
         share = frame.size // (len(runs[0].payloads) if len(runs) == 1 else sum(len(run.payloads) for run in runs))
         held = 0
         for run in runs:
@@ -273,7 +305,7 @@ class LocalMembers:
                 self._refuse(origin, run, first)
                 first += length
                 continue
-            if (trace := trace_of(run)) is not None:
+            if (trace := run.trace if isinstance(run, TracedTopicRun) else None) is not None:
                 self._runtime.tracing.follow()
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
@@ -285,13 +317,13 @@ class LocalMembers:
                     continue
                 is_recalling = agent_id in recalls
                 creditor = FREE if mailbox.drops and not is_recalling else claim
-                batch = Batch(
-                    published_messages(run, first, frame.timestamp, origin), length, creditor, None, share, None
-                )
+                messages = published_messages(run, first, frame.timestamp, origin, trace)
+                batch = Batch(messages, length, creditor, None, share, None)
                 batch.trace = trace or NO_TRACE
-                self._apply_terms(batch, frame)
-                if count := recalls[agent_id].take_live(batch, first) if is_recalling else mailbox.deliver(batch):
-                    held += laggards.hold(claim, share * count)
+                if not is_plain:
+                    self._apply_terms(batch, frame)
+                if left := recalls[agent_id].take_live(batch, first) if is_recalling else mailbox.deliver(batch):
+                    held += laggards.hold(claim, share * left)
             first += length
         return held
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Final, Protocol
@@ -25,6 +25,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.core.broadcast import (
+    TAIL_WAIT,
     PastTopic,
     RetainedRecords,
     name_error,
@@ -263,7 +264,7 @@ class Groups:
     def _checked(self, group: str | None, payload: bytes) -> bytes:
         """Raises ``UsageError``, ``MessageTooLarge``."""
         most_bytes = self._runtime.max_message_bytes
-        payload = checked_payload(payload, most_bytes)
+        payload = checked_payload(payload, max(most_bytes, ATTACHMENT_BYTES))
         if group is None and len(payload) > ATTACHMENT_BYTES:
             raise MessageTooLarge(
                 f"{len(payload)} bytes: a broadcast holds at most {ATTACHMENT_BYTES}; publish larger ones to a group"
@@ -318,7 +319,7 @@ class Groups:
         """Send a message that only the nodes with agents in the group now can read."""
         if self._runtime.sealer is None:
             raise UsageError("this node has no keys to seal with")
-        most_bytes = self._runtime.max_message_bytes
+        most_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
         payload = checked_payload(payload, most_bytes)
         topic = await self._topic_to_read(from_agent, group)
         await topic.wait_for_room(len(payload), priority)
@@ -651,7 +652,7 @@ class Groups:
     # -- notes and time ------------------------------------------------------------------------------------------------
 
     def _receive_notes(self, node_id: str, notes: list[TopicNote], repairs: list[bytes]) -> None:
-        for note in notes:
+        for note in self.publisher.take_positions(node_id, notes):
             if note.kind in FROM_SUBSCRIBERS:
                 self.publisher.receive_note(node_id, note)
             else:
@@ -707,14 +708,14 @@ class Publisher:
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
         self._other_past = PastTopic()  # where all other groups begin: above every number forgotten in ``_past``
         self._patterns = PatternSubscribers()
-        self._behind: dict[PublishedTopic, None] = {}  # topics of which some subscriber may lack messages
+        self._behind: dict[PublishedTopic, float] = {}  # see ``TopicParts``
         self._declined: dict[str, None] = {}  # nodes that have declined to subscribe to broadcasts
         self._forbidden: dict[str, dict[str, None]] = {}  # by node: groups and patterns that a policy has taken from it
         # By node: what the socket may be sending to it. That outlasts the node's place among a topic's subscribers.
         self._granted: dict[str, dict[str, None]] = {}
         self._arrived = asyncio.Event()
         self._review_at = 0.0
-        ways = self._outlet, members, self._patterns, parcels, self._large, newest, TopicFlusher(runtime.loop)
+        ways = self._outlet, members, self._patterns, parcels, self._large, newest, TopicFlusher(runtime, links)
         self._parts = TopicParts(runtime, links, plane.mailboxes, *ways, self._behind, away)
         parcels.register(WantRetained, self._offer_retained)
 
@@ -966,6 +967,17 @@ class Publisher:
 
     # -- notes and time ------------------------------------------------------------------------------------------------
 
+    def take_positions(self, node_id: str, notes: list[TopicNote]) -> Iterator[TopicNote]:
+        """Handle the usual notes, of which a subscriber sends one for each name. Yields the others, in their turn."""
+        runtime, topics = self._runtime, self._topics
+        now, is_allowed = runtime.clock(), runtime.access.policy is None and self._may_subscribe(node_id, ">")
+        for note in notes:
+            topic = topics.get(note.topic) if is_allowed and note.kind is POSITION else None
+            if topic is not None and note.incarnation == runtime.incarnation:
+                topic.receive_position(now, node_id, note.position)
+            else:
+                yield note
+
     def receive_note(self, node_id: str, note: TopicNote) -> None:
         """Handle a subscriber's note about a topic: one of ``FROM_SUBSCRIBERS``."""
         if note.incarnation != self._runtime.incarnation:
@@ -984,12 +996,7 @@ class Publisher:
     def _receive_topic_note(self, node_id: str, note: TopicNote, topic: PublishedTopic) -> None:
         now = self._runtime.clock()
         if note.kind is POSITION:
-            topic.machine.receive_position(now, node_id, note.position)
-            if topic.machine.is_behind:
-                self._behind[topic] = None
-                topic.skip_too_large(node_id, note.position)
-            else:
-                self._behind.pop(topic, None)
+            topic.receive_position(now, node_id, note.position)
         elif note.kind is TopicNoteKind.REPAIR:
             topic.tell_subscribers(topic.repair(now, node_id, note.position))
             topic.skip_too_large(node_id, note.position)
@@ -1020,16 +1027,17 @@ class Publisher:
         for node_id, name in self._large.progressing():
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
-        for topic in list(self._behind):
+        for topic in [topic for topic, at in self._behind.items() if at <= now]:
             topic.tell_subscribers(topic.machine.handle_timeout(now))
-            if topic.machine.next_deadline() is None:
+            if (due := topic.machine.next_deadline()) is None:
                 del self._behind[topic]
+            else:  # no deadline that is set meanwhile can be earlier
+                self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
         if now >= self._review_at:
             self._review_at = now + LAG_REVIEW_S
             self._review_lagging()
-        if self._behind:
-            return now
-        return self._review_at if self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER) else inf
+        is_lagging = self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
+        return min(min(self._behind.values(), default=inf), self._review_at if is_lagging else inf)
 
     def _review_lagging(self) -> None:
         """End the problem of each subscriber that has caught up, or is gone."""

@@ -73,6 +73,7 @@ logger = logging.getLogger("zmesh.publish")
 
 # -- all subscriptions of this node ------------------------------------------------------------------------------------
 
+COPIED_BYTES: Final = 2048  # of a frame: to copy fewer is faster than to make a view of them
 REPORT_DELAY_S: Final = 0.002
 POSITION: Final = TopicNoteKind.POSITION  # looked up once
 MAX_TOPICS_PER_PEER: Final = 20_000  # twice as many as a node publishes to; a peer could name any number of them
@@ -270,13 +271,12 @@ class Subscriptions:
 
     def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
         """Process a frame from a peer's publish socket, or from its link. ``body`` is the payload of a large one."""
-        self._runtime.alarms.stir()
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
         if feed is None:
             return  # unsubscribed a moment ago
         try:
-            frame = decode_topic_frame(memoryview(data)[end:])
+            frame = decode_topic_frame(data[end:] if len(data) < COPIED_BYTES else memoryview(data)[end:])
         except ProtocolViolation as violation:
             self._runtime.refuse(peer.node_id, violation)
             return
@@ -303,6 +303,7 @@ class Subscriptions:
             self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, run.after))
         else:
             self._apply(feed, subscriber.receive(now, frame.first, count, size, published))
+        self._runtime.alarms.stir()
         self._report(feed, now)
 
     def _receive_large(self, node_id: str, note: LargeRepair, body: bytes | None) -> None:

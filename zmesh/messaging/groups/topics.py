@@ -8,7 +8,6 @@ takes both ways, since either may be full of pictures.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Collection, Iterable
 from itertools import repeat
@@ -18,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.core.broadcast import (
+    TAIL_WAIT,
     LargeFrame,
     PastTopic,
     PatternIndex,
@@ -74,7 +74,6 @@ from zmesh.wire.data import (
     encode_retained,
 )
 from zmesh.wire.limits import (
-    ATTACHMENT_BYTES,
     FRAME_BYTES,
     INLINE_BYTES,
     LAST_CHUNK_BYTES,
@@ -91,23 +90,53 @@ MANY_TOPICS: Final = (
 URGENT_FRAME_BYTES: Final = 1024  # the least that a frame counts in the reserve of urgent ones, so that they are few
 
 
+class SharedTurn:
+    """The frames of many topics in one turn of the loop, gathered for the link of each subscriber."""
+
+    __slots__ = ("_links", "frames", "now", "timestamp")
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+        self._links = links
+        self.now, self.timestamp = runtime.clock(), runtime.wall_ms()
+        self.frames: dict[str, list[bytes]] = {}  # by node
+
+    def open(self, node_id: str) -> bool:
+        """Begin to gather for a node. Returns False if it is not connected."""
+        link = self._links.by_node.get(node_id)
+        if link is None or not link.is_reachable:
+            return False
+        self.frames[node_id] = []
+        return True
+
+    def send(self) -> None:
+        for node_id, frames in self.frames.items():
+            link = self._links.link_to_node(node_id)
+            link.repairs += frames
+            link.schedule_flush()
+
+
 class TopicFlusher:
     """Flushes all topics that have new messages, once in each turn of the loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._call_soon = loop.call_soon
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+        self._runtime = runtime
+        self._links = links
         self._due: dict[PublishedTopic, None] = {}
 
     def add(self, topic: PublishedTopic) -> None:
         if not self._due:
-            self._call_soon(self._flush)
+            self._runtime.loop.call_soon(self._flush)
         self._due[topic] = None
 
     def _flush(self) -> None:
-        due, self._due = self._due, {}
-        is_among_many = len(due) >= MANY_TOPICS
+        due, self._due = list(self._due), {}
+        if len(due) >= MANY_TOPICS:
+            turn = SharedTurn(self._runtime, self._links)
+            due = [topic for topic in due if not topic.share_turn(turn)]
+            turn.send()
+            self._runtime.alarms.stir()
         for topic in due:
-            topic.end_turn(is_among_many)
+            topic.end_turn()
 
 
 class TopicParts(Struct, frozen=True):
@@ -123,7 +152,7 @@ class TopicParts(Struct, frozen=True):
     large: LargeMessages
     newest: NewestSubscribers
     flusher: TopicFlusher
-    behind: dict[PublishedTopic, None]  # the topics of which some subscriber may lack messages
+    behind: dict[PublishedTopic, float]  # the topics of which some subscriber may lack messages, and when to look
     away: Collection[str]  # the peers that are dead or have left
 
 
@@ -139,6 +168,7 @@ class PublishedTopic(SendQueue):
         "_next",
         "_overdrawn_bytes",
         "_parts",
+        "_payloads",
         "_priority",
         "_receipts",
         "_runs",
@@ -148,7 +178,6 @@ class PublishedTopic(SendQueue):
         "_undelivered",
         "machine",
         "origin",
-        "payloads",
         "receipt_prefix",
         "retained",
         "sender",
@@ -163,8 +192,8 @@ class PublishedTopic(SendQueue):
         self.receipt_prefix = id_prefix_of(runtime.node_id, runtime.incarnation, topic)
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         self.retained: RetainedRecords | None = None  # for agents that join late
-        self.sender = -1  # the agent of the last run, if plain messages can be added to its ``payloads``
-        self.payloads: list[bytes] = []
+        self.sender = -1  # the agent of the last run, if plain messages can be added to its payloads
+        self._payloads: list[bytes] = []
         self._runtime = runtime
         self._parts = parts
         self._runs: list[TopicRun] = []  # of the next frame
@@ -180,9 +209,15 @@ class PublishedTopic(SendQueue):
 
     def append_plain(self, from_agent: int, payload: bytes) -> Receipt:
         """``append`` for a small message without a key, of normal priority. This is the hot path."""
-        if self.sender != from_agent:
+        if self.sender == from_agent:
+            self._payloads.append(payload)
+        elif self._runs:
             return Receipt(self, self.append(from_agent, payload))
-        self.payloads.append(payload)
+        else:
+            self._payloads = payloads = [payload]
+            self._runs = [TopicRun(from_agent, payloads)]
+            self.sender, self._priority, self._trace = from_agent, NORMAL, None
+            self._parts.flusher.add(self)
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
         number = self._next
         self._next = number + 1
@@ -196,7 +231,7 @@ class PublishedTopic(SendQueue):
         self, from_agent: int, payload: bytes, key: str = "", priority: int = NORMAL, trace: TraceHeaders | None = None
     ) -> int:
         """Number a message and add it to the next frame. Returns the number."""
-        if priority != self._priority or len(payload) > ATTACHMENT_BYTES:
+        if priority != self._priority or len(payload) > LAST_CHUNK_BYTES:
             self.flush()
             self._priority = priority
         runs = self._runs
@@ -220,7 +255,7 @@ class PublishedTopic(SendQueue):
     def _open_run(self, from_agent: int, key: str, trace: TraceHeaders | None) -> TopicRun:
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
-        self.payloads, self.sender, self._trace = payloads, -1, trace
+        self._payloads, self.sender, self._trace = payloads, -1, trace
         if trace is not None:
             self.budget -= sum(len(name) + len(value) for name, value in trace.items())
         run: TopicRun
@@ -269,21 +304,50 @@ class PublishedTopic(SendQueue):
         terms = BroadcastTerms(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", terms, trace, priority)
 
-    def end_turn(self, is_among_many: bool) -> None:
+    def share_turn(self, turn: SharedTurn) -> bool:
+        """Send a small, ordinary frame over the links, with those of other topics. Returns False if ``end_turn`` is due.
+
+        This is ``_send`` for the usual case, because a program with a name for each sensor has a frame for each message.
+        """
+        runs, machine, parts, group = self._runs, self.machine, self._parts, self.origin.group
+        size, frames = self._base - self.budget, turn.frames
+        if not runs or self._priority != NORMAL or size > INLINE_BYTES or self._undelivered or self.closed is not None:
+            return False
+        if group is None or not machine.was_published_to:
+            return False
+        for node_id, subscriber in machine.subscribers.items():
+            # Only the publish socket limits what waits for a subscriber that is no longer waited for.
+            if subscriber.lagging or not (node_id in frames or turn.open(node_id)):
+                return False
+        self._runs, self.sender = [], -1
+        first, runtime = machine.next_record, self._runtime
+        data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, turn.timestamp, runs))
+        machine.published(turn.now, self._next - first, data)
+        for node_id in machine.subscribers:
+            frames[node_id].append(data)
+        parts.behind.setdefault(self, turn.now + TAIL_WAIT.first_s)
+        runtime.statistics.messages_published += self._next - first
+        runtime.statistics.bytes_sent += len(data)
+        is_received_here = parts.members.count(self.topic)
+        if is_received_here or self.retained is not None or parts.newest.lanes:
+            frame = PublishedMessages(runs, first, turn.timestamp, len(data))
+            self._tell_others(group, frame)
+            if is_received_here:
+                self._keep_here(frame)
+                return False
+        self._refill()
+        return True
+
+    def end_turn(self) -> None:
         """Send what was appended in this turn of the loop, and hand the turn's frames to the agents of this node."""
-        members = self._parts.members
-        if (frame := self._send(is_among_many)) is not None:
-            if not self._undelivered and not members.count(self.topic):
-                self._refill()
-                return
-            self._keep_here(frame)
+        self.flush()
         undelivered, self._undelivered = self._undelivered, []
         for frame in undelivered:
-            self.release(frame.size - members.deliver(self.topic, self.origin, frame, self, is_own=True))
+            self.release(frame.size - self._parts.members.deliver(self.topic, self.origin, frame, self, is_own=True))
 
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
-        if (frame := self._send(False)) is not None:
+        if (frame := self._send()) is not None:
             self._keep_here(frame)  # even without agents here: then a publisher lets the loop run after each window
 
     def _keep_here(self, frame: PublishedMessages) -> None:
@@ -292,11 +356,22 @@ class PublishedTopic(SendQueue):
         self._refill()
 
     def _refill(self) -> None:
-        self.refill(self._credit)
-        if self._receipts.waiting or self._waiters:
+        credit = self._credit
+        self._base = self.budget = credit if credit < FRAME_BYTES else FRAME_BYTES
+        if self._receipts.waiting or (self._ticket and self._waiters):  # without a ticket, no sender has ever waited
             self.update_room()
 
-    def _send(self, is_among_many: bool) -> PublishedMessages | None:
+    def receive_position(self, now: float, node_id: str, position: int) -> None:
+        """Note that a subscriber has every message below ``position``."""
+        if self.machine.receive_position(now, node_id, position):
+            self._parts.behind.pop(self, None)
+        else:
+            self._parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
+            self.skip_too_large(node_id, position)
+        if self._base < FRAME_BYTES or self._ticket or self._receipts.waiting:
+            self.update_room()
+
+    def _send(self) -> PublishedMessages | None:
         runs, machine, parts, runtime = self._runs, self.machine, self._parts, self._runtime
         if not runs or self.closed is not None:
             return None
@@ -312,18 +387,19 @@ class PublishedTopic(SendQueue):
             self._last_urgent = first, first if frame.priority > HIGH else self._last_urgent[1]
             self._overdrawn_bytes += max(size, URGENT_FRAME_BYTES)
         statistics.messages_published += count
-        direct = machine.published(runtime.clock(), count, data)
-        parts.behind[self] = None
+        now = runtime.clock()
+        direct = machine.published(now, count, data)
+        parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
         runtime.alarms.stir()
         if isinstance(data, LargeFrame):
             self._send_large(data)
             return frame
-        if not (is_among_many and size <= INLINE_BYTES and self._share_links(data)):
-            parts.outlet.publish(data)  # never waits; a subscriber that lags too far behind misses it
-            statistics.frames_sent += 1
-            if frame.priority >= HIGH and size <= INLINE_BYTES:
-                direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
+        parts.outlet.publish(data)  # never waits; a subscriber that lags too far behind misses it
+        if frame.priority >= HIGH and size <= INLINE_BYTES:
+            direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
+        if direct:
             self.tell_subscribers(direct)
+        statistics.frames_sent += 1
         statistics.bytes_sent += size
         if group is None:
             self._push(count, data)
@@ -342,7 +418,7 @@ class PublishedTopic(SendQueue):
 
     def _encode(self, frame: PublishedMessages, runs: list[TopicRun]) -> bytes | LargeFrame:
         body = runs[0].payloads[0]
-        if is_large := len(body) > ATTACHMENT_BYTES:
+        if is_large := len(body) > LAST_CHUNK_BYTES:
             runs = [replace(runs[0], payloads=[b""])]
         if frame.terms is None:
             encoded = encode(TopicFrame(WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, runs))
@@ -350,21 +426,6 @@ class PublishedTopic(SendQueue):
             fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp
             encoded = encode(TopicFrameWithTerms(*fields, runs, frame.terms))
         return LargeFrame(frame.first, frame.priority, self.topic + encoded, body) if is_large else self.topic + encoded
-
-    def _share_links(self, data: bytes) -> bool:
-        """Add a frame to those that the subscribers' links send next. Returns False, and does nothing, if one cannot.
-
-        Only the publish socket limits what waits for a subscriber that is no longer waited for.
-        """
-        links, by_node = [], self._parts.links.by_node
-        for node_id, subscriber in self.machine.subscribers.items():
-            link = by_node.get(node_id)
-            if link is None or subscriber.lagging or not link.is_reachable:
-                return False
-            links.append(link)
-        for link in links:
-            link.add_repair(data)
-        return True
 
     def _send_large(self, frame: LargeFrame) -> None:
         parcels, size = self._parts.parcels, len(frame.body)
@@ -406,7 +467,7 @@ class PublishedTopic(SendQueue):
     def tell_subscribers(self, effects: Iterable[PublisherEffect]) -> None:
         """Send notes and repairs to subscribers."""
         if self not in self._parts.behind:
-            self._parts.behind[self] = None
+            self._parts.behind[self] = 0.0
             self._runtime.alarms.stir()
         for effect in effects:
             link = self._parts.links.link_to_node(effect.node_id)
