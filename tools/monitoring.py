@@ -237,6 +237,7 @@ def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
         return sum(getattr(now, name) - getattr(before, name) for name in names) / took_s
 
     lost = [name for name in zmesh.Statistics.__struct_fields__ if name.startswith("lost_")]
+    lost.remove("lost_superseded")  # at its receiver's wish
     return [
         rate("messages_sent"),
         rate("messages_delivered"),

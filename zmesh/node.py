@@ -17,6 +17,7 @@ from zmesh.coordinator.coordinator import Coordinator, Maintenance, PeerCache, f
 from zmesh.coordinator.mesh_policy import MeshPolicy
 from zmesh.coordinator.pairing import Greeting, NearbyMesh, Pairing, how_to_join
 from zmesh.coordinator.partitions import Partitions
+from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordChanges, StrongPart, Tenure
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
@@ -454,6 +455,8 @@ class Node:
             audit_unsigned_s=self.auditor.unsigned_s,
             nodes_missing=len(status.missing),
             is_in_minority=status.has_majority is False,
+            lost_superseded=plane.runtime.losses.ledger.counts[LossCause.SUPERSEDED],
+            lost_too_large=plane.runtime.losses.ledger.counts[LossCause.TOO_LARGE],
         )
 
     async def ping(self, node_id: str, timeout_s: float) -> float:

@@ -66,8 +66,6 @@ class Counters(msgspec.Struct):
     dropped_unauthenticated: int = 0  # without an authenticated sender
     connections_cut: int = 0  # because the peer violated the protocol
     lost_refused: int = 0  # messages that the mesh's policy does not allow
-    lost_superseded: int = 0  # replaced by a newer one, for a member of a group that wants only the newest
-    lost_too_large: int = 0  # published, and larger than a subscribed node takes
 
     def frozen(self) -> Statistics:
         """A copy that does not change."""
@@ -168,6 +166,14 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     refused_if_enforced: int = 0  # those that were allowed, and that an observed policy would have refused
     refused_connections: int = 0  # connections and handshakes of programs that are not members, or are revoked
     audit_unsigned_s: int = 0  # the age of this node's oldest entry in the audit log that no other node has signed
+    lost_superseded: int = 0  # replaced by a newer one, for a member of a group that wants only the newest
+    lost_too_large: int = 0  # published, and larger than a subscribed node takes
+
+
+# A superseded message is dropped at its receiver's wish, and is no sign of a fault.
+FAULTY_LOSSES: Final = tuple(
+    name for name in Statistics.__struct_fields__ if name.startswith("lost_") and name != "lost_superseded"
+)
 
 
 class NodeActivity(Struct, frozen=True, kw_only=True):

@@ -19,7 +19,6 @@ from tests.integration.meshes import Mesh, agents, in_loop, node_of, until
 from zmesh.gateway import metrics
 from zmesh.gateway.metrics import MeshCollector
 from zmesh.model import now_ms
-from zmesh.statistics import Counters
 
 
 def samples(text: bytes) -> dict[str, float]:
@@ -78,8 +77,8 @@ async def test_messages_delays_and_losses_are_counted(tmp_path: Path) -> None:
 async def test_all_statistics_are_metrics(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "home") as mesh:
         found = collected(await mesh.node("a"))
-    assert sum("total" in name and "refusals_total" not in name for name in found) == len(Counters.__struct_fields__)
-    others = set(zmesh.Statistics.__struct_fields__) - set(Counters.__struct_fields__)
+    assert sum("total" in name and "refusals_total" not in name for name in found) == len(metrics.COUNTERS)
+    others = set(zmesh.Statistics.__struct_fields__) - set(metrics.COUNTERS)
     roles = {name for name in others if name.startswith("is_strong_")}  # of one metric
     assert others - roles == metrics.GAUGES.keys() | metrics.HISTOGRAMS.keys() | metrics.REFUSALS.keys()
 

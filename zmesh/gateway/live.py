@@ -23,7 +23,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.model import MeshStatus, now_ms
-from zmesh.statistics import Counters
+from zmesh.statistics import FAULTY_LOSSES
 from zmesh.version import __version__
 
 INTERVAL_S: Final = 1.0
@@ -34,7 +34,6 @@ LONGEST_S: Final = 10.0  # shown for durations above the last class of ``Duratio
 UNANSWERED_S: Final = 2.0  # two questions in a row
 RECENT_S: Final = 5.0  # the longest time between two samples for a rate
 WITHHELD: Final = "only a token that may 'administer' shows the details"
-LOST: Final = tuple(name for name in Counters.__struct_fields__ if name.startswith("lost_"))
 
 
 class NodeRates(Struct, frozen=True, kw_only=True):
@@ -239,7 +238,7 @@ def _rates(earlier: _Sample, later: _Sample) -> NodeRates:
         handled=rate("messages_delivered"),
         bytes_sent=rate("bytes_sent"),
         bytes_received=rate("bytes_received"),
-        lost=rate(*LOST),
+        lost=rate(*FAULTY_LOSSES),
         failed=rate("handlers_failed", "requests_timed_out"),
         waiting=now.messages_queued + now.handlers_running,
         unacknowledged=now.unacknowledged,

@@ -43,6 +43,7 @@ FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most of them are sent again."),
 }
+COUNTERS: Final = (*Counters.__struct_fields__, "lost_superseded", "lost_too_large")
 BYTES: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}  # the unit goes last
 GAUGES: Final[Mapping[str, str]] = {
     "handlers_running": "Handlers that have begun and not returned.",
@@ -155,7 +156,7 @@ def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metri
         prefix: CounterMetricFamily(name, text, labels=[*node, label])
         for prefix, (name, label, text) in FAMILIES.items()
     }
-    for name in Counters.__struct_fields__:
+    for name in COUNTERS:
         value = getattr(statistics, name)
         prefix = next((prefix for prefix in FAMILIES if name.startswith(prefix)), None)
         if prefix is not None:

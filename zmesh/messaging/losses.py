@@ -57,7 +57,8 @@ class Losses:
         ``from_node`` and ``to_node`` are this node unless given. ``ids`` are message ids that users chose.
         """
         counter = f"lost_{cause}"
-        setattr(self._statistics, counter, getattr(self._statistics, counter) + count)
+        if hasattr(self._statistics, counter):  # ``Statistics`` takes the later causes from the ledger
+            setattr(self._statistics, counter, getattr(self._statistics, counter) + count)
         here = self._node_id
         loss = Loss(
             cause,

@@ -305,9 +305,9 @@ class PublishedTopic(SendQueue):
         return self.send_alone(from_agent, sealed, "", terms, trace, priority)
 
     def share_turn(self, turn: SharedTurn) -> bool:
-        """Send a small, ordinary frame over the links, with those of other topics. Returns False if ``end_turn`` is due.
+        """Send a small, ordinary frame over the links, with those of other topics. False if ``end_turn`` is due.
 
-        This is ``_send`` for the usual case, because a program with a name for each sensor has a frame for each message.
+        This is ``_send`` for the usual case: a program with a name for each sensor has a frame for each message.
         """
         runs, machine, parts, group = self._runs, self.machine, self._parts, self.origin.group
         size, frames = self._base - self.budget, turn.frames
