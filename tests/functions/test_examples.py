@@ -1,4 +1,4 @@
-"""The three examples with functions run as their first lines say, and stay short."""
+"""The examples with functions run as their first lines say, and stay short."""
 
 import ast
 import json
@@ -13,7 +13,7 @@ import pytest
 from perf._servers import free_port, node_port
 from tests.tools.programs import PATIENCE_S, ROOT, Program, command, environment, example
 
-NAMES = ("planner", "web_app", "telemetry")
+NAMES = ("planner", "web_app", "telemetry", "web_jobs", "agent_loop")
 
 
 @pytest.mark.parametrize("name", NAMES)

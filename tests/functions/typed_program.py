@@ -92,3 +92,14 @@ def without_asyncio(mesh: zmesh.BlockingClient) -> None:
     mesh.remote(summarize)("a", max_words="3")  # type: ignore[arg-type]  # a text
     mesh.remote(show)(1, "2")  # type: ignore[arg-type]  # a text
     mesh.remote(count)(m=3)  # type: ignore[call-arg]  # another name
+
+
+async def with_jobs(network: zmesh.AgentNetwork, mesh: zmesh.BlockingClient, context: zmesh.Context) -> None:
+    assert_type(await (await network.remote(plan).spawn("a")).result(), int)
+    assert_type(mesh.remote(summarize).spawn_as("id", "a", max_words=3).result(), str)
+    assert_type(mesh.remote(embed).job("id").result(), list[float])
+    assert_type(await context.step(summarize, "a"), str)
+    assert_type(await context.step(embed, "a"), list[float])
+    assert_type(await context.step(network.remote(plan), "a"), int)
+    assert_type(await context.input("Which?", bool), bool)
+    await network.remote(summarize).spawn("a", max_words="3")  # type: ignore[arg-type]  # a text

@@ -6,8 +6,10 @@ from collections import Counter
 import pytest
 
 import zmesh
+from tests.subjects.jobs import JobsSubject
 from tests.testing.directed import directed
 from zmesh import JobState
+from zmesh.testing import draw_scenario, run_trial
 
 pytestmark = pytest.mark.computes
 
@@ -208,3 +210,9 @@ async def test_steps_are_known_by_their_arguments_in_any_order_and_children_are_
     assert calls == {"x": 1, "y": 1, "child": 1, "late": 1, "changed": 1}
     (reason,) = a.incidents("job_steps_unused")
     assert "1 recorded steps (upper)" in reason
+
+
+@pytest.mark.slow
+def test_every_accepted_job_ends_once_under_every_fault():
+    outcome = run_trial(draw_scenario(JobsSubject.settings, 0), JobsSubject)  # `make soak` runs more seeds
+    assert not outcome.is_failure, outcome.failure

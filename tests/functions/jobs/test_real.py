@@ -1,0 +1,179 @@
+"""Jobs with real processes, threads and an etcd: the examples, and the program of the manual."""
+
+import asyncio
+import json
+import re
+import signal
+import subprocess
+import sys
+import threading
+import urllib.error
+import urllib.request
+
+import pytest
+
+import zmesh
+from perf._servers import free_port, node_port
+from tests.functions.test_examples import worker
+from tests.integration.etcds import Etcd, need_etcd
+from tests.integration.meshes import config
+from tests.tools.programs import PATIENCE_S, ROOT, Program, command, environment, example, soon
+
+# The agent loop, whose process is killed once within each step, and once after it.
+DOOMED = """
+import os, pathlib, signal, sys
+sys.path.insert(0, {examples!r})
+import zmesh
+from agent_loop import support
+
+def passes(point):
+    log = pathlib.Path("points")
+    is_new = point not in log.read_text().splitlines()
+    with log.open("a") as file:
+        print(point, file=file)
+    if is_new:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+async def step(context, work, *arguments, step=zmesh.Context.step):
+    name = f"{{work.__name__}} {{arguments}}"
+    def doomed(*arguments):
+        passes(f"in {{name}}")
+        return work(*arguments)
+    doomed.__name__, doomed.__wrapped__ = work.__name__, work
+    result = await step(context, doomed, *arguments)
+    passes(f"after {{name}}")
+    return result
+
+async def ask(context, *question, ask=zmesh.Context.input):
+    answer = await ask(context, *question)
+    passes("after the answer")
+    return answer
+
+zmesh.Context.step, zmesh.Context.input = step, ask
+"""
+
+
+def node(home, *words):
+    return Program(command("zmesh-node", "--json", "--listen", f"tcp://127.0.0.1:{node_port()}", *words), home=home)
+
+
+@pytest.mark.slow
+def test_the_agent_loop_is_killed_at_every_step_and_repeats_no_recorded_one(tmp_path):
+    (tmp_path / "doomed.py").write_text(DOOMED.format(examples=str(ROOT / "examples")))
+    (tmp_path / "points").touch()
+    with node(tmp_path, "--voter") as store:
+        store.event("banner")
+        with Program(example("agent_loop"), home=tmp_path) as person:
+            person.write("y")
+            for _ in range(11):
+                with node(tmp_path, "--no-voter", "--agent", "doomed") as doomed:
+                    assert doomed.wait()[0] == -signal.SIGKILL
+            with node(tmp_path, "--no-voter", "--agent", "doomed"):
+                assert re.fullmatch(
+                    r"Refund 30 EUR for order-7\? \[y/N\] Closed: refunded 30 EUR for order-7 \(payment \w{8}\)",
+                    person.line("Closed").strip(),
+                )
+    runs = [line for line in (tmp_path / "points").read_text().splitlines() if line.startswith("in ")]
+    assert [line.split()[1] for line in runs[::2]] == ["think", "look_up", "think", "refund", "think"]
+    assert runs[::2] == runs[1::2]  # once killed within, once whole, and with the same key
+
+
+@pytest.mark.slow
+def test_a_job_of_the_web_application_outlives_its_server_and_waits_for_a_worker(tmp_path):
+    address = f"127.0.0.1:{free_port()}"
+    serve = [sys.executable, "-m", "gunicorn", "--chdir", str(ROOT / "examples"), "--bind", address, "web_jobs:app"]
+
+    def ask(path, form=None):
+        try:
+            answer = urllib.request.urlopen(f"http://{address}/reports{path}", form, PATIENCE_S)
+        except urllib.error.HTTPError as error:
+            answer = error
+        with answer:
+            return {"status": answer.status} | json.load(answer)
+
+    with node(tmp_path, "--voter") as store:
+        store.event("banner")
+        with Program(serve, home=tmp_path) as site:
+            site.error("Listening at")
+            queued = ask("", b"topic=tides")
+        assert (queued["state"], "no worker" in queued["text"]) == ("queued", True)
+        with worker(tmp_path, "web_jobs.py"), Program(serve, home=tmp_path) as site:
+            site.error("Listening at")
+            report = soon(lambda: ask(f"/{queued['id']}").get("report"), "the job has not ended")
+            assert report == "The causes of tides. The effects of tides. The future of tides."
+            assert ask("/nothing")["status"] == 404
+
+
+@pytest.mark.slow
+def test_the_first_job_of_the_manual_runs(tmp_path):
+    (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "jobs.md").read_text(), re.DOTALL)
+    (tmp_path / "reports.py").write_text(program)
+    with node(tmp_path, "--agent", "reports") as served:
+        served.event("banner")
+        words = [sys.executable, "reports.py"]
+        done = subprocess.run(
+            words, cwd=tmp_path, env=environment(tmp_path), capture_output=True, text=True, timeout=PATIENCE_S
+        )
+    assert (done.stdout.splitlines()[-1], done.stderr) == ("A report on tides", "")
+
+
+def test_a_cancelled_plain_job_keeps_its_place_until_its_thread_ends(tmp_path):
+    began, may_end = threading.Semaphore(0), threading.Event()
+
+    @zmesh.function(durable=True, concurrency=1)
+    def slow(context: zmesh.Context) -> bool:
+        began.release()
+        was_free = may_end.is_set()
+        may_end.wait(PATIENCE_S)
+        with pytest.raises(zmesh.UsageError, match="async def"):
+            context.step(print)
+        return was_free
+
+    async def main():
+        async with zmesh.AgentNetwork(config(tmp_path, "a")) as network:
+            await network.serve(slow)
+            first = await network.remote(slow).spawn()
+            assert await asyncio.to_thread(began.acquire, timeout=PATIENCE_S)
+            await first.cancel()
+            second = await network.remote(slow).spawn()
+            for _ in range(5):  # each is a turn through the store, in which the worker would claim it
+                await network.state.strong("turn").put(b"")
+            assert (await second.status()).state == "queued"
+            may_end.set()
+            assert await second.result(PATIENCE_S)
+
+    asyncio.run(main())
+
+
+@pytest.mark.system
+def test_jobs_work_with_strong_keys_in_an_etcd(tmp_path):
+    need_etcd()
+    steps = []
+
+    def square(number: int) -> int:
+        steps.append(number)
+        return number * number
+
+    @zmesh.function(durable=True)
+    async def total(context: zmesh.Context, count: int) -> int:
+        squares = await asyncio.gather(*(context.step(square, number) for number in range(count)))
+        return sum(squares) * await context.input("Factor?", int)
+
+    async def main(address):
+        async with zmesh.AgentNetwork(config(tmp_path, "a", strong=address)) as first:
+            await first.serve(total)
+            job, other = [await first.remote(total).spawn(count) for count in (130, 0)]
+            async for status in job.watch():
+                if status.question:
+                    break
+            assert await other.cancel()
+        async with zmesh.AgentNetwork(config(tmp_path, "b", strong=address)) as second:
+            job = second.remote(total).job(job.id)
+            await job.answer(2)
+            await second.serve(total)
+            assert await job.result(PATIENCE_S) == 2 * sum(number * number for number in range(130))
+            assert sorted(steps) == list(range(130))
+            assert [status.state for status in await second.jobs.list()] == ["cancelled", "done"]
+
+    with Etcd(tmp_path / "etcd") as etcd:
+        asyncio.run(main(etcd.address))
