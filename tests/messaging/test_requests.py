@@ -41,7 +41,7 @@ class Bench:
         outbox = self.routes[which].outbox
         number, outbox.next_record = outbox.next_record, outbox.next_record + 1
         request = self.requests.expect(self.routes[which], timeout_s)
-        outbox.add_large_request(request, number)
+        outbox.add_numbered_request(request, number)
         self.open.append((self.now + timeout_s, which, number, request.future))
 
     def answer(self, index: int) -> None:

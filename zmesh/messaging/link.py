@@ -190,6 +190,8 @@ class Link(Outbox):
                 self.frame_bytes = FRAME_BYTES
             self._commit(count, len(data), (data,))
 
+    flush_soonest = flush
+
     def _flush_bare(self) -> None:
         if self.repairs:
             self._send_repairs()

@@ -359,31 +359,38 @@ class Outbox(SendQueue):
         answered one by one, so they would never share a frame again.)
         """
         route = request.route
+        self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
+        if not self.requests and not self._gathered:
+            if self._open_route is not None:
+                self.end_run()
+            run = self._add_run(route)
+            run.payloads.append(payload)
+            if run.correlations is not None:  # of a stream
+                run.correlations.append(request.offset or 0)
+            self.next_record += 1
+            self.add_numbered_request(request, self.next_record - 1)
+            self.flush_soonest()
+            return
         gathering = self._gathering.get(route.to_agent)
-        is_alone = False
         if gathering is None or gathering[0] is not route:
             if not self._gathered:
                 self.end_run()
-                self._gathered_from, is_alone = self.next_record, not self.requests
+                self._gathered_from = self.next_record
             gathering = self._gathering[route.to_agent] = route, self._add_run(route), []
             self._gathered.append(gathering[2])
-            if not is_alone:
-                self.schedule_flush()
+            self.schedule_flush()
         _, run, requests = gathering
         run.payloads.append(payload)
         requests.append(request)
         self.next_record += 1
-        self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
         if request.options:  # every stream has some
             self.next_record += len(request.options)
             self.budget -= len(request.options) * 2 * RECORD_OVERHEAD_BYTES
             if run.correlations is not None:
                 run.correlations.append(request.offset or 0)
-        if is_alone:
-            self.flush_soonest()
 
-    def add_large_request(self, request: OpenRequest, number: int) -> None:
-        """Add a request that ``send_large`` has just sent."""
+    def add_numbered_request(self, request: OpenRequest, number: int) -> None:
+        """Add a request whose record has just got its number, as by ``send_large``."""
         request.number, self.requests[number] = number, request
         for kind, payload in request.options:
             self.append_about(kind, request.route, number, payload)
@@ -416,15 +423,15 @@ class Outbox(SendQueue):
         size, payloads = len(payload), route.payloads
         if size > INLINE_BYTES:
             self.answer_large(route, payload, correlation)
-        elif payloads is None:
-            self.append(route, payload, correlation)
-        else:  # ``append`` written out
-            payloads.append(payload)
-            self.correlations.append(correlation)
-            self.next_record += 1
-            self.budget = budget = self.budget - size - RECORD_OVERHEAD_BYTES
-            if self._base - budget > self.frame_bytes or len(payloads) >= ANSWERS_IN_FRAME:
-                self.flush()
+            return
+        if payloads is None:  # from here on, ``append`` written out
+            payloads = self.open_run(route)
+        payloads.append(payload)
+        self.correlations.append(correlation)
+        self.next_record += 1
+        self.budget = budget = self.budget - size - RECORD_OVERHEAD_BYTES
+        if self._base - budget > self.frame_bytes or len(payloads) >= ANSWERS_IN_FRAME:
+            self.flush()
 
     async def send_item(self, route: Route, payload: bytes, correlation: int) -> None:
         """Add an item of a stream, of any size, when there is credit. Raises ``PeerLost``."""
@@ -521,7 +528,10 @@ class Outbox(SendQueue):
 
     def take_runs(self) -> list[Run]:
         """Return the runs that were appended since the last call."""
-        self.end_run()
+        if self._open_route is not None:
+            self._open_route.payloads = self._open_route = None
+        elif self._gathered:
+            self._number_gathered()
         runs, self.runs = self.runs, []
         return runs
 

@@ -184,7 +184,7 @@ class Requester:
         if number is None:
             outbox.add_request(request, data)
         else:
-            outbox.add_large_request(request, number)
+            outbox.add_numbered_request(request, number)
         if self._tracing.has_spans and self._tracing.is_recording():
             self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.number_of(request):x}")
         return request

@@ -690,12 +690,12 @@ class TlsConnection:
             return False
         data = parts[0]
         try:
-            if len(data) > RECORD_BYTES:  # a TLS record for the lengths alone costs less than a copy
-                self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))), parts)
-            elif len(parts) == 1:
+            if len(parts) == 1 and len(data) <= RECORD_BYTES:
                 self._stream.write(_lengths(len(data), 0) + data)
-            else:
+            elif len(data) <= RECORD_BYTES:
                 self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))) + data, parts[1:])
+            else:  # a TLS record for the lengths alone costs less than a copy
+                self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))), parts)
         except OSError:
             self._break()
             return False

@@ -14,7 +14,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import zmq
 from msgspec import Struct
@@ -442,6 +442,8 @@ class RouterInbound:
         self._expelled = plane_state.expelled
         self._router = router
         self._router_fd = int(router.getsockopt(zmq.FD))
+        self._recv: Callable[..., Any] = router.recv  # the attributes of a socket are slow, ``closed`` most of all
+        self._is_closed = False
         self._receiver = receiver
         self._receive_frame = receiver.receive_frame
         self._direct_connections = direct_connections
@@ -456,6 +458,7 @@ class RouterInbound:
     def close(self) -> None:
         """Stop reading, and close the socket."""
         self._loop.remove_reader(self._router_fd)
+        self._is_closed = True
         self._router.close(0)
 
     def _read(self) -> None:
@@ -463,9 +466,9 @@ class RouterInbound:
 
         Usually there are none, and the check would delay the answer that the sender waits for.
         """
-        if not self._router.closed:
+        if not self._is_closed:
             try:
-                self._router.recv(NOBLOCK)  # the routing id, which is unused: the sender is known by its key
+                self._recv(NOBLOCK)  # the routing id, which is unused: the sender is known by its key
             except zmq.Again:
                 return
             self._read_frame()
@@ -479,23 +482,19 @@ class RouterInbound:
 
     def _read_on(self) -> None:
         self._reads_on = False
-        router = self._router
-        if router.closed:
-            return
         for _ in range(FRAMES_PER_TURN):
-            if not has_input(router):
+            if self._router.closed or not has_input(self._router):
                 return
-            router.recv(NOBLOCK)
+            self._recv(NOBLOCK)
             self._read_frame()
         self._read_on_soon()
 
     def _read_frame(self) -> None:
-        router = self._router
-        part = router.recv(NOBLOCK, False)  # no copy, because only a ``Frame`` has the sender's name
+        part = self._recv(NOBLOCK, False)  # no copy, because only a ``Frame`` has the sender's name
         attachment = marker = None
         try:
             if part.more:
-                attachment, marker = self._read_attachment(router)
+                attachment, marker = self._read_attachment(self._router)
             node_id = part.get(USER_ID)
         except ProtocolViolation as violation:
             self._refuse(part, violation)
@@ -514,7 +513,7 @@ class RouterInbound:
                 self._direct_connections.caught_up(node_id, marker)
             return
         try:
-            self._receive_frame(node_id, part, attachment)  # type: ignore[arg-type]  # a text, and a buffer: no stub says so
+            self._receive_frame(node_id, part, attachment)
         except ProtocolViolation as violation:
             self._refuse(part, violation)
         except BaseException:
