@@ -107,6 +107,12 @@ def test_throughput(rows_of: Any) -> None:
 
 
 @pytest.mark.slow
+def test_camera(rows_of: Any) -> None:
+    rows = rows_of("camera.py", "--case", "awaits", "--scale", 0.04)
+    assert next(row["value"] for row in rows if row["metric"] == "fast_got_percent") > 0
+
+
+@pytest.mark.slow
 def test_latency(rows_of: Any) -> None:
     assert len(ratios_in(rows_of("latency.py", "--case", "request-reply/1", "--scale", 0.001), "p50_us")) == 3
 

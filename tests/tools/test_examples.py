@@ -148,6 +148,24 @@ def test_sensors_are_watched_by_a_pattern_with_their_last_values(tmp_path: Path)
 
 
 @pytest.mark.slow
+def test_a_slow_viewer_skips_the_pictures_of_the_camera_and_hears_the_stop(tmp_path: Path) -> None:
+    with Program(example("camera", "film"), home=tmp_path, more=UNBUFFERED) as camera:
+        camera.line("filming")
+        with Program(example("camera", "watch", "0.2"), home=tmp_path, more=UNBUFFERED) as viewer:
+            first = int(viewer.line("picture ").split()[1].rstrip(":"))
+            line = viewer.expect(lambda e: e.get("text", "").startswith("picture") and f" {first}:" not in e["text"])
+            second = int(line["text"].split()[1].rstrip(":"))
+            assert second > first + 1
+            assert f"the stripe is at {second % 1280}," in line["text"]
+            with Program(example("camera", "stop"), home=tmp_path) as stop:
+                assert stop.wait() == (0, "")
+            viewer.line("stopped")
+            assert viewer.wait() == (0, "")
+        camera.signal(signal.SIGINT)
+        assert camera.wait() == (0, "")
+
+
+@pytest.mark.slow
 def test_the_fast_sender_loses_nothing(tmp_path: Path) -> None:
     buffered = {"PYTHONUNBUFFERED": ""}  # else a line and its end are two writes, and its two processes mix them
     with Program(example("fast_sender", "50_000"), home=tmp_path, more=buffered) as sender:

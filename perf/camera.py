@@ -1,0 +1,172 @@
+"""A camera and viewers that want only its newest picture. Run: ``python perf/camera.py``.
+
+Pictures of 2.8 MB, 30 a second, each party in a process of its own. A fast viewer takes them as they come, a slow one
+needs 200 ms for each, and a third is killed after a third of the run. The cases differ in how the slow one is slow. The
+age of a picture is the time from just before ``publish`` until the viewer's code has it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import struct
+import tempfile
+import time
+from contextlib import ExitStack
+from functools import partial
+from itertools import product
+
+from _harness import (
+    OURS,
+    RUN_S,
+    START_S,
+    TLS,
+    UNIX,
+    Channel,
+    Contender,
+    Goal,
+    Job,
+    Measured,
+    Process,
+    Results,
+    Stopwatch,
+    benchmark_parser,
+    loop_names,
+    play_role,
+    run_interleaved,
+    run_script,
+)
+from _mesh import LISTENING, announce, side
+
+import zmesh
+
+GROUP = "camera.front"
+PICTURE_BYTES = 1280 * 720 * 3
+PICTURES, INTERVAL_S = 150, 1 / 30
+SLOW_S = 0.2
+HEAD = struct.Struct("<qd")  # the picture's number, 0 for a warm-up, and when it was taken
+FAST, AWAITS, BLOCKS, READS, FROZEN = "fast", "awaits", "blocks", "reads", "frozen"
+CASES = {f"camera/{kind}": kind for kind in (AWAITS, BLOCKS, READS, FROZEN)}
+GOALS = [
+    goal
+    for case in CASES
+    for goal in (
+        Goal(case, "pictures_per_second", "", at_least=29.9),
+        Goal(case, "fast_got_percent", "", at_least=100),
+        Goal(case, "slow_oldest_ms", "", at_most=100),
+    )
+]
+
+
+@side
+async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Publish warm-ups until every viewer has one, and then the pictures, each at its time."""
+    agent, picture = await network.register_agent(LISTENING), bytearray(job.size)
+    announce(network, channel)
+
+    async def publish(number: int) -> float:
+        HEAD.pack_into(picture, 0, number, began := time.monotonic())
+        await agent.publish(GROUP, memoryview(picture))
+        return time.monotonic() - began
+
+    go = asyncio.ensure_future(channel.wait_async())
+    while not go.done():
+        await publish(0)
+        await asyncio.wait([go], timeout=0.1)
+    watch, began, longest_s = Stopwatch(), time.monotonic(), 0.0
+    for number in range(1, job.count + 1):
+        longest_s = max(longest_s, await publish(number))
+        await asyncio.sleep(began + number * INTERVAL_S - time.monotonic())
+    rate = job.count / (time.monotonic() - began)
+    channel.tell(rate=rate, longest_s=longest_s, **watch.values())
+    await channel.until_ended()
+
+
+@side
+async def view(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Note the age of each picture, and be as slow as ``job.pattern`` says."""
+    ages_s: list[float] = []
+    warm, last = asyncio.Event(), asyncio.Event()
+
+    def look(message: zmesh.AgentMessage) -> None:
+        number, taken_at = HEAD.unpack_from(message.payload)
+        if number:
+            ages_s.append(time.monotonic() - taken_at)
+        (last if number == job.count else warm).set()
+        if job.pattern == BLOCKS and number:
+            time.sleep(SLOW_S)
+
+    async def look_long(message: zmesh.AgentMessage) -> None:
+        look(message)
+        await asyncio.sleep(SLOW_S)
+
+    async def read() -> None:
+        async for message in agent:
+            await look_long(message)
+
+    agent = await network.register_agent(handler={READS: None, AWAITS: look_long}.get(job.pattern, look))
+    reading = asyncio.create_task(read()) if job.pattern == READS else None
+    await agent.join_group(GROUP, newest=True)
+    await asyncio.wait_for(warm.wait(), START_S)
+    channel.tell(warm=1)
+    await asyncio.wait_for(last.wait(), RUN_S)
+    channel.tell(ages_s=json.dumps(ages_s))
+    await channel.until_ended()
+    if reading is not None:
+        reading.cancel()
+
+
+ROLES = {"film": film, "view": view}
+
+
+def measure(kind: str, way: str, loop: str, count: int) -> Measured:
+    """One run. A frozen viewer is a fast one whose process is stopped for a third of it."""
+    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
+        job = partial(Job, count=count, size=PICTURE_BYTES, warmup=0, way=way, loop=loop, home=home)
+        camera = stack.enter_context(Process(job("film")))
+        address = camera.ask()
+        jobs = (job("view", pattern=each, number=number) for number, each in enumerate((FAST, kind, FAST)))
+        fast, slow, killed = viewers = [stack.enter_context(Process(each.towards(address))) for each in jobs]
+        for viewer in viewers:
+            viewer.ask()
+        camera.tell()
+        time.sleep(count * INTERVAL_S / 3)
+        killed.kill()
+        if kind == FROZEN:
+            slow.signal(signal.SIGSTOP)
+            time.sleep(count * INTERVAL_S / 3)
+            slow.signal(signal.SIGCONT)
+        filmed = camera.ask(RUN_S)
+        fast_ages, slow_ages = (json.loads(viewer.ask(RUN_S)["ages_s"]) for viewer in (fast, slow))
+    return {
+        "pictures_per_second": filmed["rate"],
+        "longest_publish_ms": 1000 * filmed["longest_s"],
+        "cpu_percent_sender": filmed["cpu_percent"],
+        "fast_got_percent": 100 * len(fast_ages) / count,
+        "fast_oldest_ms": 1000 * max(fast_ages),
+        # The last picture has no successor: it is as old as the viewer is slow.
+        "slow_oldest_ms": 1000 * max(slow_ages[:-1], default=0.0),
+    }
+
+
+def main(argv: list[str]) -> int:
+    """Run the cases asked for."""
+    if play_role(argv, ROLES):
+        return 0
+    parser = benchmark_parser("A camera and viewers that want only its newest picture.")
+    parser.add_argument("--way", choices=[UNIX, TLS], action="append", help="default: unix; may be repeated")
+    options = parser.parse_args(argv)
+    results, count = Results(GOALS, options), max(3, int(PICTURES * options.scale))
+    for case, kind in CASES.items():
+        if results.wants(case):
+            contenders = [
+                Contender(OURS, f"{way},{loop}", partial(measure, kind, way, loop, count), loop)
+                for way, loop in product(options.way or [UNIX], loop_names(options.loop))
+            ]
+            run_interleaved(results, case, contenders, options.runs)
+    return results.finish()
+
+
+if __name__ == "__main__":
+    run_script(main)
