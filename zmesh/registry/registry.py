@@ -530,6 +530,10 @@ class Registry:
 
     async def _wait_aloud(self, condition: Callable[[], bool], timeout_s: float, complaint: str) -> None:
         """Wait for a condition. If this node has met no other one after ``SILENCE_S``, log that."""
+        self._thread.check()
+        check_timeout(timeout_s)
+        if condition():
+            return
         telling = asyncio.get_running_loop().call_later(SILENCE_S, self._tell_waiting, complaint)
         try:
             await self._wait(condition, timeout_s, complaint)

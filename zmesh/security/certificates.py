@@ -70,6 +70,7 @@ from zmesh.security.keys import (
     key_names,
     load,
     mesh_id_of,
+    names_of_keys,
     save,
     show_fingerprint,
     z85_decode,
@@ -318,21 +319,21 @@ def prove(
     links = decode_chain(chain)
     leaf = check_claims(links, mesh_id=mesh_id, authority_public=authority_public, is_genuine=is_genuine)
     certificates = [link.certificate for link in links]
-    curve_public = z85_encode(leaf.curve_key)
+    public_keys = tuple(names_of_keys(each.curve_key, each.signing_key) for each in certificates)
     verified = VerifiedCertificate(
         name=leaf.name,
-        curve_public=curve_public,
+        curve_public=z85_encode(leaf.curve_key),
         signing_public=leaf.signing_key,
         issuer=leaf.issuer,
         serial=leaf.serial,
         roles=leaf.roles,
         not_before_ms=leaf.not_before_ms,
         not_after_ms=leaf.not_after_ms,
-        fingerprint=fingerprint_of(curve_public),
+        fingerprint=show_fingerprint(public_keys[0].fingerprint),
     )
     keys = CertifiedKeys(
         names=tuple(certificate.name for certificate in certificates),
-        public_keys=tuple(key_names(z85_encode(each.curve_key), each.signing_key) for each in certificates),
+        public_keys=public_keys,
         is_by_share=len(certificates) > 1 and "/" not in certificates[-2].name,
     )
     return leaf, verified, keys

@@ -141,13 +141,18 @@ def holder_of(curve_public: bytes, signing_public: bytes) -> bytes:
 
     It covers both keys. Otherwise somebody with a member's signing key and another CURVE key could take its place.
     """
-    return hashlib.blake2b(z85_decode(curve_public) + signing_public).digest()[:KEY_BYTES]
+    return key_names(curve_public, signing_public).holder
 
 
 def key_names(curve_public: bytes, signing_public: bytes) -> KeyNames:
     """The hashes by which rulings name a node's keys."""
-    digest = hashlib.blake2b(z85_decode(curve_public)).digest()
-    return KeyNames(holder_of(curve_public, signing_public), digest[:FINGERPRINT_BYTES])
+    return names_of_keys(z85_decode(curve_public), signing_public)
+
+
+def names_of_keys(curve_key: bytes, signing_key: bytes) -> KeyNames:
+    """As ``key_names``, for the 32 bytes of a CURVE key. Z85 takes as long as checking a signature."""
+    holder = hashlib.blake2b(curve_key + signing_key).digest()[:KEY_BYTES]
+    return KeyNames(holder, hashlib.blake2b(curve_key).digest()[:FINGERPRINT_BYTES])
 
 
 def mesh_id_of(authority_public: bytes) -> str:
