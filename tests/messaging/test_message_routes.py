@@ -76,8 +76,8 @@ async def test_a_cached_route_checks_as_much_as_the_first_message(mesh: Simulate
 async def test_a_message_that_waits_uses_up_no_ttl_but_its_own(mesh: SimulatedMesh) -> None:
     got: list[AgentMessage] = []
     _, _, seven = await seven_and_nine(mesh, got.append)
-    await seven.send(9, bytes(3_000_000), ttl_ms=60_000)  # more than the first credit
-    await (await seven.send(9, ttl_ms=60_000)).handled()
+    receipt = await seven.send(9, bytes(3_000_000), ttl_ms=60_000)  # more than the first credit
+    await receipt.handled()
     route = seven.plain_route(9)
     assert route is not None
     assert got[0].ttl < route.ttl_ms == 60_000
