@@ -66,9 +66,9 @@ def test_the_agent_loop_is_killed_at_every_step_and_repeats_no_recorded_one(tmp_
         with Program(example("agent_loop"), home=tmp_path) as person:
             person.write("y")
             for _ in range(11):
-                with node(tmp_path, "--no-voter", "--agent", "doomed") as doomed:
+                with node(tmp_path, "--no-voter", "--agent", "doomed:support") as doomed:
                     assert doomed.wait()[0] == -signal.SIGKILL
-            with node(tmp_path, "--no-voter", "--agent", "doomed"):
+            with node(tmp_path, "--no-voter", "--agent", "doomed:support"):
                 assert re.fullmatch(
                     r"Refund 30 EUR for order-7\? \[y/N\] Closed: refunded 30 EUR for order-7 \(payment \w{8}\)",
                     person.line("Closed").strip(),

@@ -9,7 +9,7 @@ import zmesh
 from tests.subjects.jobs import JobsSubject
 from tests.testing.directed import directed
 from zmesh import JobState
-from zmesh.testing import draw_scenario, run_trial
+from zmesh.testing import Rule, draw_scenario, run_trial
 
 pytestmark = pytest.mark.computes
 
@@ -89,6 +89,31 @@ async def test_a_frozen_worker_records_nothing_after_another_has_taken_its_job(m
     assert await store.call(job.result) == ["a", "b", "b"]
     await b.leave()
     assert await store.call((await spawn(store, counting.count)).result) == ["a", "a", "a"]
+
+
+@pytest.mark.parametrize("write", ["step", "end"])
+@directed
+async def test_a_worker_that_has_not_heard_of_its_loss_records_nothing(mesh, write):
+    store, a = await nodes_of(mesh, "a")
+    begun = []
+
+    async def work() -> str:
+        begun.append(None)
+        await asyncio.sleep(0.5)
+        return "late"
+
+    @zmesh.function(durable=True)
+    async def one(context: zmesh.Context) -> str:
+        return await (context.step(work) if write == "step" else work())
+
+    await serve(a, one)
+    job = await spawn(store, one)
+    await mesh.until(lambda: begun, 5.0)
+    with mesh.rules(Rule(("store",), ("a",), cut=True)):
+        await store.call(job.cancel)
+        await asyncio.sleep(1.0)
+    await asyncio.sleep(2.0)
+    assert ((await store.call(job.status)).state, await store.call(job.steps)) == (JobState.CANCELLED, [])
 
 
 @pytest.mark.parametrize("way", ["drain", "leave", "close"])

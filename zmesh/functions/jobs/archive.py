@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from zmesh.core.strong import MAX_OPERATIONS, Delete, KeyValue, Operation, Put, Txn, TxnDone
+from zmesh.core.strong import Delete, KeyValue, Operation, Put, Txn, TxnDone
 from zmesh.errors import NetworkError
-from zmesh.functions.jobs.patience import delete_all, patiently
+from zmesh.functions.jobs.patience import OPERATIONS, delete_all, patiently
 from zmesh.functions.jobs.records import EndNote, Keys, at
 from zmesh.messaging.requests import without_deadline
 from zmesh.messaging.runtime import NodeRuntime
@@ -22,7 +22,7 @@ KEPT_JOBS: Final = 10_000
 KEPT_MS: Final = 7 * 24 * 3600 * 1000
 TRIM_JOBS: Final = 1000  # end between two trimmings, each of which reads the list of all ended jobs
 TRIM_SHARE: Final = 16  # of the limit of bytes, likewise
-BATCH: Final = MAX_OPERATIONS // 4  # jobs in one transaction
+BATCH: Final = OPERATIONS // 4  # jobs in one transaction
 _read_note: Final = msgspec.msgpack.Decoder(EndNote).decode
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import count
 from typing import Final
 
-from zmesh.errors import NotJoined, PeerLost, Refused
+from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.ledger import Ledger
 from zmesh.functions.jobs.run import Bench
 from zmesh.functions.jobs.worker import Worker
@@ -37,6 +37,7 @@ class Crew:
         self._leaving: dict[Worker, asyncio.Task[None]] = {}
         self._numbers, self._suspects = count(1), asyncio.Lock()
         self._is_following = False
+        self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_resting = node.coordination._place(self)
 
     def add(self, server: Server, agent_id: int, ledger: Ledger) -> None:
@@ -64,17 +65,18 @@ class Crew:
             )
             try:
                 await worker.work()
-            except Refused as error:
-                reason = f"this node takes no jobs of {bench.server.name}: {error}"
-                incidents.report(IncidentKind.JOBS_WAITING, source=bench.server.name, reason=reason)
             except (PeerLost, NotJoined):  # the node has left
                 return
+            except NetworkError as error:
+                reason = f"this node takes no jobs of {bench.server.name}: {error}"
+                incidents.report(IncidentKind.JOBS_WAITING, source=bench.server.name, reason=reason)
             else:
                 continue
             finally:
                 if worker not in self._leaving:
                     worker.close()
             waited_s = await bench.ledger.store.wait_after_refusal(waited_s)
+            worker.close()  # the end of its lease was refused too
 
     def _is_well(self, agent_id: int) -> bool:
         return agent_id in self._node.plane.mailboxes and self._node.messenger.health.is_well(agent_id)

@@ -9,12 +9,13 @@ from contextlib import aclosing
 from typing import Final, NoReturn, TypeVar
 
 from zmesh.core.backoff import Backoff
-from zmesh.core.strong import MAX_OPERATIONS, Delete, Get, KeyValue, ReadResult, Txn, TxnDone
+from zmesh.core.strong import Delete, Get, KeyValue, ReadResult, Txn, TxnDone
 from zmesh.errors import MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
 from zmesh.state.strong.store import StrongStore, unexpected
 
 logger = logging.getLogger("zmesh.jobs")
 ANSWER_S: Final = 5.0
+OPERATIONS: Final = 112  # in one transaction; an etcd takes somewhat fewer than the mesh's own store
 PAUSES: Final = Backoff(0.05, 0.5)  # while the store cannot be used
 T = TypeVar("T")
 
@@ -42,8 +43,8 @@ def item(done: TxnDone, index: int) -> KeyValue | None:
 
 
 async def delete_all(store: StrongStore, keys: Sequence[str]) -> None:
-    for first in range(0, len(keys), MAX_OPERATIONS):
-        await patiently(store.transact, Txn((), tuple(map(Delete, keys[first : first + MAX_OPERATIONS]))))
+    for first in range(0, len(keys), OPERATIONS):
+        await patiently(store.transact, Txn((), tuple(map(Delete, keys[first : first + OPERATIONS]))))
 
 
 async def follow(

@@ -10,21 +10,21 @@ import asyncio
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from zmesh.core.backoff import Backoff
-from zmesh.core.strong import KIB, MAX_OPERATIONS, Delete, Get, KeyValue, Operation, Put, Txn, TxnDone
-from zmesh.errors import InvalidArguments, MessageTooLarge
+from zmesh.core.strong import KIB, Delete, Get, KeyValue, Operation, Put, Txn, TxnDone
+from zmesh.errors import InvalidArguments, MessageTooLarge, NetworkError
 from zmesh.functions.context import Call
 from zmesh.functions.encoding import Mismatch, Reader, is_json
 from zmesh.functions.jobs.ledger import TIMELINE_STEPS, Ledger, at_rest, without_error
-from zmesh.functions.jobs.patience import delete_all, item, patiently
+from zmesh.functions.jobs.patience import OPERATIONS, delete_all, item, patiently
 from zmesh.functions.jobs.records import JobState, JobStep, Record, StepRecord, at, checked_size, write_record
 from zmesh.functions.raising import expected_error
 from zmesh.functions.serving import Server
@@ -42,9 +42,11 @@ MAX_STEPS: Final = 10_000  # of one job, which are all read when it resumes
 MAX_DATA_BYTES: Final = 64 * KIB * KIB  # of them together
 NOTED_BYTES: Final = 256 * KIB  # the status tells the size of the steps to within this
 MAX_TEXT_CHARS: Final = 4096  # of a question, a report of progress or an error
+MAX_RECORD_BYTES: Final = 160 * KIB  # of a status without its schema
 NAME_CHARS: Final = 100  # of a step, on the time line
 NOTE_S: Final = 0.2  # between two writes of progress
 CLOCK_S: Final = 60.0  # between two looks of a sleeper at the wall clock: timers stand still in a suspended laptop
+T = TypeVar("T")
 _write: Final = msgspec.msgpack.Encoder().encode
 _read_step: Final = msgspec.msgpack.Decoder(StepRecord).decode
 
@@ -105,6 +107,7 @@ class Run(Call):
         self._stored_at = revision
         self._root, self._caller = Scope(self, record.token), record.caller
         self._task: asyncio.Task[Any] | None = None
+        self._trouble: NetworkError | None = None
         self._unused: dict[str, bytes] = {}  # what earlier starts have recorded, by key
         self._kept: dict[str, JobStep | None] = {}  # all keys of its data, the steps in their order
         self._data_bytes = 0
@@ -124,7 +127,7 @@ class Run(Call):
     # -- from start to end ---------------------------------------------------------------------------------------------
 
     async def run(self, data: Sequence[KeyValue]) -> None:
-        """Run the function, and store its outcome. Raises ``Refused``."""
+        """Run the function, and store its outcome. Raises the store's errors, such as ``Refused``."""
         self._task, tracing = asyncio.current_task(), self._runtime.tracing
         try:
             arguments = self._load(data)
@@ -133,16 +136,17 @@ class Run(Call):
                     self._record = replace(self._record, trace=headers)  # later starts belong to this trace
                 result = await self._call(arguments)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001  # it becomes the job's error
-            if self.is_stopped or (isinstance(error, asyncio.CancelledError) and is_cancelled()):
-                return
-            self._begin_to_end()
-            await self._fail(error)
+            if not (self.is_stopped or (isinstance(error, asyncio.CancelledError) and is_cancelled())):
+                self._begin_to_end()
+                await self._fail(error)
         else:
             if not self.is_stopped:
                 self._begin_to_end()
                 await self._finish(result)
         finally:
             self.close()
+        if self._trouble is not None:
+            raise self._trouble
 
     def _load(self, data: Sequence[KeyValue]) -> bytes:
         arguments = None
@@ -190,7 +194,7 @@ class Run(Call):
         if steps := [step for step in self._kept.values() if step is not None]:
             writes.append(Put(keys.timeline + token, _write(steps[-TIMELINE_STEPS:])))
             size += len(writes[-1].value)
-        data, at_once = list(self._kept), MAX_OPERATIONS - 8
+        data, at_once = list(self._kept), OPERATIONS - 8
         done = replace(without_error(at_rest(self._record)), state=JobState.DONE, data_bytes=0)
         # An answer may have come that was never read, or a write may be under way.
         has_more = len(data) > at_once or bool(self._record.question_id) or self._root.blocked > 0
@@ -231,6 +235,15 @@ class Run(Call):
         if done.succeeded:
             self._ledger.latest = max(self._ledger.latest, done.revision)
         return done
+
+    async def _ask(self, call: Callable[..., Awaitable[T]], *args: object) -> T:
+        """Use the store while the function runs. Its refusal is this worker's problem, and must not fail the job."""
+        try:
+            return await patiently(call, *args)
+        except NetworkError as error:
+            self._trouble = error
+            self.stop()
+            raise asyncio.CancelledError from None
 
     def lose(self) -> None:
         """Stop the function, because another worker has the job, or it is cancelled."""
@@ -371,7 +384,7 @@ class Run(Call):
                     raise asyncio.CancelledError
                 status = Put(key, write_record(replace(wanted, changed_ms=self._runtime.wall_ms())))
                 txn = Txn((self._fence, at(key, self._stored_at)), (status, *writes), (Get(self._fence.key), Get(key)))
-                done = await patiently(self._ledger.store.transact, txn)
+                done = await self._ask(self._ledger.store.transact, txn)
                 if done.succeeded:
                     self._stored, self._stored_at = wanted, done.revision
                     return
@@ -444,7 +457,7 @@ class Run(Call):
             self._forget_question()
         if writes or self._record is not record or record.trace != self._stored.trace:
             await self._tell(Put(key, value), *writes)
-        elif not (await patiently(self._ledger.store.transact, Txn((self._fence,), (Put(key, value),)))).succeeded:
+        elif not (await self._ask(self._ledger.store.transact, Txn((self._fence,), (Put(key, value),)))).succeeded:
             self.lose()
             raise asyncio.CancelledError
         self._proved()
@@ -486,6 +499,7 @@ class Run(Call):
             if self._record.question_id == question_id:  # an earlier start has asked it
                 complaint = self._record.complaint
             question = encodable(question[:MAX_TEXT_CHARS])
+            checked_size(_write(schema) + bytes(MAX_RECORD_BYTES), "the schema of this question")
             self._record = replace(
                 self._record, question=question, question_id=question_id, schema=schema, complaint=complaint
             )
@@ -507,7 +521,7 @@ class Run(Call):
         """Wait for an answer that fits."""
         while True:
             self.bell.clear()
-            if (found := await patiently(self._ledger.store.value, key)) is None:
+            if (found := await self._ask(self._ledger.store.value, key)) is None:
                 await self.bell.wait()
                 continue
             try:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from zmesh.coordinator.coordination import Processes
 from zmesh.core.strong import Get, KeyValue, LeaseGone, Put, Range, Txn
-from zmesh.errors import NetworkError, PeerLost, Refused
+from zmesh.errors import NetworkError
 from zmesh.functions.jobs.patience import follow, item, page, patiently
 from zmesh.functions.jobs.records import JobState, Record, at, read_record
 from zmesh.functions.jobs.run import Bench, Run
@@ -62,7 +62,7 @@ class Worker:
         return len(self._taken)
 
     async def work(self) -> None:
-        """Run until cancelled, or until the node has another incarnation. Raises ``Refused``."""
+        """Run until cancelled, or until the node has another incarnation. Raises the store's errors."""
         parts = self._be_listed(), follow(self._store, self._keys.live, self._load, self._take), self._claim_on()
         tasks = [asyncio.ensure_future(each) for each in parts]
         try:
@@ -104,7 +104,6 @@ class Worker:
             self._review_timer.cancel()
         if self._lease:
             self._store.held_leases.end_soon(self._lease)
-            self._lease = 0
 
     # -- the list of workers -------------------------------------------------------------------------------------------
 
@@ -125,7 +124,7 @@ class Worker:
             store.held_leases.end_soon(self._lease)
 
     def review(self) -> None:
-        """End the leases of dead workers. Call this when nodes have come or gone, or ``is_well`` has changed."""
+        """End the leases of workers that are gone. Call this when nodes, the policy or ``is_well`` have changed."""
         self._news.set()
         now, patience_s = self._loop.time(), self._ledger.runtime.patient(UNHEARD_S)
         if self._review_timer is not None:
@@ -133,10 +132,14 @@ class Worker:
         unheard = []
         for name, (lease, since) in self._workers.items():
             process = name.rpartition(" ")[0]
-            if name == self._name or self._processes.is_up(process) or self._is_leaving:
+            if name == self._name or self._is_leaving:
                 continue
-            is_unheard = now - since >= patience_s and self._processes.is_unheard(process)
-            if is_unheard or self._processes.has_ended(process):
+            if self._processes.is_up(process):
+                if not self._ledger.runtime.access.may_offer(name.partition(" ")[0], self._ledger.function):
+                    self._store.held_leases.end_soon(lease)  # it may not even do that itself
+            elif self._processes.has_ended(process) or (
+                now - since >= patience_s and self._processes.is_unheard(process)
+            ):
                 self._store.held_leases.end_soon(lease)
             else:
                 unheard.append(name)
@@ -284,11 +287,9 @@ class Worker:
             record = await self._claim_for(job_id, attempt)
             if (data := await self._claim(job_id, attempt, record)) is not None:
                 await self._runs[job_id].run(data)
-        except Refused as error:
+        except NetworkError as error:  # a refusal, or a full etcd
             if not self._failed.done():
                 self._failed.set_result(error)
-        except PeerLost:  # the node has left
-            return
 
     async def _claim_for(self, job_id: str, attempt: _Attempt) -> Record:
         """The record with which to claim a job. That of a lost worker is the last status that it has written."""
