@@ -161,7 +161,7 @@ CASES = (
         "megabytes_per_second",
         65_536,
         50,
-        "What limits zmesh is Python's part in each frame, and the receiver's copy of each payload for its handler. "
+        "What limits zmesh is Python's part in each message, and the receiver's copy of each payload for its handler. "
         "Over TLS each side encrypts and copies on one core. CURVE's cipher has no instructions in the processor.",
     ),
     Case(
@@ -181,7 +181,7 @@ CASES = (
         "p50_us",
         64,
         500,
-        "What limits zmesh is some 100 calls of Python between a request and its answer, and an event loop at either "
+        "What limits zmesh is some 90 calls of Python between a request and its answer, and an event loop at either "
         "end: raw pyzmq, pynng, redis-py and eclipse-zenoh wait in blocking calls here, and do nothing else meanwhile.",
     ),
     Case(

@@ -30,7 +30,8 @@ MIB: Final = 1024 * KIB
 
 WIRE_VERSION: Final = 1
 
-# A frame is sent when it reaches this size: 800 small messages, under 1 ms of the receiver's loop.
+# A frame is sent when it reaches this size: 800 small messages, under 1 ms of the receiver's loop. A link lets its
+# frames grow in a burst of larger messages.
 FRAME_BYTES: Final = 64 * KIB
 
 # Answers are sent after this many, so that requester and responder work in parallel instead of taking turns. With 1,000
@@ -55,7 +56,7 @@ INITIAL_CREDIT_BYTES: Final = MIB
 # How far messages of HIGH and CRITICAL priority may exceed a credit that other messages have used up.
 RESERVE_BYTES: Final = 256 * KIB
 
-# A payload's header and a correlation. This limits a frame to 4,096 records.
+# A payload's header and a correlation. This limits a frame of ``FRAME_BYTES`` to 4,096 records.
 RECORD_OVERHEAD_BYTES: Final = 16
 
 MAX_PROGRESS_CHARS: Final = 1024  # a line for the waiting requester, not an answer
