@@ -232,10 +232,11 @@ COUNT = 60_000
 WARMUP = 5_000
 DELIVERED, HANDLED, ONE = "delivered/256", "handled/256", "one-at-a-time/256"
 GOALS = (
-    Goal(DELIVERED, "messages_per_second", "redis,streams,appendfsync-always,1-", at_least=0.6),
+    Goal(DELIVERED, "messages_per_second", "redis,streams,appendfsync-always,1-", at_least=0.7),
     Goal(DELIVERED, "messages_per_second", "nats", at_least=5),
     Goal(DELIVERED, "messages_per_second", "etcd", at_least=15),
     Goal(ONE, "p99_us", "", at_most=5000),
+    Goal(ONE, "p50_in_fdatasyncs", "", at_most=4),
     Goal(ONE, "p99_in_fdatasyncs", "", at_most=4),
 )
 

@@ -131,7 +131,7 @@ class StoredRun(Struct):
             return [self.message_id]
         prefix, _, number = self.message_id.rpartition(":")
         begin = int(number, 16)
-        return [f"{prefix}:{number:x}" for number in range(begin, begin + 1 + self.last - self.first)]
+        return list(map(f"{prefix.replace('%', '%%')}:%x".__mod__, range(begin, begin + 1 + self.last - self.first)))
 
     def has_ids(self, ids: list[str]) -> bool:
         """Whether ``ids`` would return these."""

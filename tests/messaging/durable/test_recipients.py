@@ -219,6 +219,7 @@ async def test_a_copy_for_a_member_with_a_random_id_expires_within_hours(mesh):
     for agent_id in (9, None):
         await member(b, agent_id)
     await sender.handled(await sender.publish(GROUP))
+    await asyncio.sleep(0.1)  # until the copies are deleted
     mesh.power_off("b")
     assert await copies(sender) == 2
     a.host.clock.step_wall(2 * HOUR_S)

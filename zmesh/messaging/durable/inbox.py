@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf
+from operator import attrgetter
 from typing import Any, Final
 
 from zmesh.core.durable import (
@@ -35,7 +36,7 @@ from zmesh.core.durable import (
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.messaging.durable.outbox import CACHED_BYTES, RETRY_S, MeshView, on_clock, read_payloads
+from zmesh.messaging.durable.outbox import CACHED_BYTES, GATHER_S, RETRY_S, MeshView, on_clock, read_payloads
 from zmesh.messaging.durable.posts import PostNotes
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
 from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
@@ -70,6 +71,7 @@ from zmesh.wire.data import (
 
 MESSAGE_BYTES: Final = 64  # what each message takes of an inbox's limit beside its payload
 MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2  # deletions; beyond it, each attempt is first written behind them
+GATHERED: Final = MAX_UNCOMMITTED // 8  # so many deletions do not wait for more
 READ_AHEAD: Final = 128  # runs of a stream that are read together, of up to 1 MiB
 READ_AHEAD_BYTES: Final = 1024 * 1024
 SENDER_UNKNOWN: Final = "its sender's node is not known now, and the policy of the mesh depends on it"
@@ -80,13 +82,14 @@ MOST_OUTCOMES: Final = 10_000  # messages that were moved or replayed, and whose
 SUSPENSION_S: Final = 10.0  # then they are handled without an answer: the sender may be gone for good
 STALLED_S: Final = 1.0  # a job that takes longer holds up those behind it, so other agents may have them
 NO_TERMS: Final = PostTerms(0, UNKNOWN, 0)
+_PAYLOAD: Final = attrgetter("payload")
 
 MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``MeshView.may_reach``
 
 
 def size_of(post: Post) -> int:
     """How much of the inbox's limit a Post takes, if all of its messages are new."""
-    return sum(len(message.payload) + MESSAGE_BYTES for message in post.messages)
+    return sum(map(len, map(_PAYLOAD, post.messages))) + MESSAGE_BYTES * len(post.messages)
 
 
 def runs_of(
@@ -217,6 +220,7 @@ class DurableInbox:
         self._runs: dict[int, StoredRun] = {}  # by row
         self._cached_bytes = 0
         self.held_bytes = 0  # of messages that have not ended, or are being stored
+        self._storing = 0  # Posts that the journal has not committed yet
         self.obstacle = ""  # why the last messages could not be stored; empty if they were
         self._is_leaving = False
         self._shared: dict[int, dict[StreamKey, None]] = {}  # streams with messages that their senders keep, by agent
@@ -283,8 +287,10 @@ class DurableInbox:
         judged, fresh = self._judge(node_id, post)
         size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
         self.held_bytes += size
+        self._storing += 1
 
         def done(_: None, error: Exception | None) -> None:
+            self._storing -= 1
             release()
             if fresh:
                 self.obstacle = "" if error is None else str(error)
@@ -367,6 +373,8 @@ class DurableInbox:
                 stored.payloads = None
         handing_out = self.machine.stored(now, [self._admit(run_of(stored, now, wall_ms), now) for stored in fresh])
         self._do(self.machine.answers(judged))  # first: the sender waits for it, and handlers may take long
+        if fresh and not self._storing:
+            self._notes.send_open()
         self._do(handing_out)
 
     def _admit(self, run: InboxRun, now: float) -> InboxRun:
@@ -901,6 +909,7 @@ class InboxUpdates:
         self._is_idle = asyncio.Event()  # nothing is being written
         self._is_idle.set()
         self._is_scheduled = False
+        self._is_gathering = False  # for ``GATHER_S`` after a deletion was submitted
         self.uncommitted = 0  # messages that have ended
 
     def ended(self, stored: StoredRun, run: InboxRun, failure: FailedAttempts | None, *, is_over: bool) -> None:
@@ -922,7 +931,17 @@ class InboxUpdates:
             self._ended.begun[stored.row] = stored
         elif failure is None or run.last < stored.last:  # else the row goes with the dead letter, which may be replayed
             self._ended.runs.append(stored)
-        self._write_soon()
+        if self._is_due:
+            self._write_soon()
+
+    @property
+    def _is_due(self) -> bool:
+        return not self._is_gathering or self._ended.count >= GATHERED or bool(self._ended.new_dead_letters)
+
+    def _gathered(self) -> None:
+        self._is_gathering = False
+        if not self._is_leaving():  # else ``flush`` writes them
+            self.write()
 
     def count(self, stored: StoredRun, number: int, attempt: int) -> None:
         """Count an attempt: a handler is given the message for the ``attempt``-th time."""
@@ -951,15 +970,18 @@ class InboxUpdates:
     async def written(self) -> None:
         """Return when all ended messages are submitted to the journal, ahead of whatever is submitted next."""
         await self._is_idle.wait()
-        self.write()
+        self.write(is_urgent=True)
 
-    def write(self) -> None:
+    def write(self, *, is_urgent: bool = False) -> None:
         """Write what was collected."""
         self._is_scheduled = False
         attempts, self._attempts = self._attempts, {}
         if attempts:
             self.table.note_attempts(attempts)
-        if self._writing is None and self._ended.count:
+        if self._writing is None and self._ended.count and (is_urgent or self._is_due):
+            if not self._is_gathering:
+                self._is_gathering = True
+                self._loop.call_later(GATHER_S, self._gathered)
             self._is_idle.clear()
             self._writing, self._ended = self._ended, EndedMessages()
             self._delete(self._writing)
@@ -969,7 +991,7 @@ class InboxUpdates:
         if self._writing is not None:
             self._delete(self._writing)  # again, before what depends on it: it may fail
             self._writing = None
-        self.write()
+        self.write(is_urgent=True)
 
     def _delete(self, ended: EndedMessages) -> None:
         self.table.delete(
@@ -1158,7 +1180,8 @@ class InboxDispatcher:
         else:
             dispatched.next += 1
         self._moved[correlation] = dispatched
-        self._schedule()
+        if not self._is_scheduled:
+            self._schedule()
 
     def _seen(self, token: int) -> None:
         """Note a sign of work of a handler."""

@@ -225,6 +225,8 @@ class DurableMessages:
         if self.inbox is not None:
             await asyncio.sleep(0)  # let handlers that were just stopped, or have just returned, report that
             self.inbox.flush()
+        if self.outbox is not None:
+            self.outbox.delete_gathered()
         self.outbox = self.inbox = None
         if self._journal is not None:
             await in_thread(self._journal.close)

@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, groupby, pairwise, repeat
+from operator import attrgetter, sub
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -34,7 +35,7 @@ from zmesh.core.shared_work import AbsenceTracker, Reachability, SharedWork, ran
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
 from zmesh.incidents import IncidentKind
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.durable.posts import PostQueues
+from zmesh.messaging.durable.posts import Payloads, PostQueues
 from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.routing import KEYED
@@ -63,6 +64,7 @@ from zmesh.wire.data import (
 CACHED_BYTES: Final = 16 * 1024 * 1024  # payloads kept in memory; others are read from the journal when they are needed
 MOVED_AT_ONCE: Final = 16  # runs that are moved to another agent, of up to 1 MiB each
 RETRY_S: Final = 1.0  # between two attempts to use a disk that fails
+GATHER_S: Final = 0.02  # between two deletions of a busy node, so that most commits change fewer pages
 
 LOOK_S: Final = 0.5  # between two checks of who is away
 # A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait
@@ -219,8 +221,12 @@ class DurableOutbox:
         self._submitted: list[SubmittedRun] = []  # in this turn of the loop
         self._open: dict[tuple[int, int], SubmittedRun] = {}  # the last one for each agent and priority
         self._to_delete: list[StoredRun] = []  # to be deleted at the end of this turn of the loop
+        # The same at the end of ``GATHER_S``, or None: if these are sent again, they are only duplicates.
+        self._kept: list[StoredRun] | None = None
         self._damaged: dict[tuple[int, int, int], int] = {}  # by the last number of a damaged run: the number before it
-        self._posts = PostQueues(runtime, link_to, deliver_here, self._load_post, self._connection_lost)
+        self._posts = PostQueues(
+            runtime, link_to, deliver_here, self._in_memory, self._read, self._make_post, self._connection_lost
+        )
         self._tidy_at = SPARE  # agents known to the machine, before idle ones are forgotten
         self._receipts = DurableReceipts(runtime.loop, self.machine.is_out)
         self._restored = self.table.load_now()
@@ -384,16 +390,13 @@ class DurableOutbox:
             self._not_stored(submitted, error)
             return
         now, wall_ms = self._runtime.clock(), self._runtime.wall_ms()
-        new = []
+        new, accepted = [], []
         replaced: dict[OutboxRun, list[OutboxRun]] = {}  # runs, and their parts that are stored for other agents now
         for submitted_run in submitted:
             stored = submitted_run.stored
             run = run_of(stored)
             if submitted_run.replaces is None or submitted_run.part is None:
-                progress = self._receipts.add(run, submitted_run.prefix)
-                for number, future in enumerate(submitted_run.futures, run.first):
-                    if not future.done():  # else the sender was cancelled, and nobody asks for the receipt
-                        future.set_result(Receipt(progress, number))
+                accepted.append((submitted_run, self._receipts.add(run, submitted_run.prefix)))
             else:
                 submitted_run.futures[0].cancel()  # nobody waits for a receipt
                 if submitted_run.replaces not in self._runs:  # it has ended meanwhile
@@ -411,6 +414,8 @@ class DurableOutbox:
             self._limit(agent_id)  # before they leave
         self._place_new(run.to_agent for run, _, _ in new)
         self._do(self.machine.append(now, new))
+        for submitted_run, progress in accepted:  # now, so that the Posts leave before the senders go on
+            progress.give_receipts(submitted_run.futures)
         capabilities = [(run.stored.to_agent, run.stored.second_text) for run in submitted if run.stored.second_text]
         if capabilities:
             self._move_lost_work(dict.fromkeys(capabilities))  # an agent may have been lost since it was chosen
@@ -935,16 +940,32 @@ class DurableOutbox:
                 self._share(run, self._runs[run], kept_by)
                 continue
             stored = self._remove(run)
-            self._delete_soon(stored)
             if effect.cause is Cause.KEPT:
+                self._delete_kept(stored)
                 self._receipts.kept(run)
             else:
+                self._delete_soon(stored)
                 self._lose(run, stored, LossCause.EXPIRED, "expired", "its ttl ran out before its receiver stored it")
+
+    def _delete_kept(self, stored: StoredRun) -> None:
+        if self._kept is not None:
+            self._kept.append(stored)
+            return
+        self._kept = []
+        self._runtime.loop.call_later(GATHER_S, self.delete_gathered)
+        self._delete_soon(stored)
+
+    def delete_gathered(self) -> None:
+        """Give the journal all deletions that wait."""
+        self._to_delete += self._kept or ()
+        self._kept = None
+        self._delete()
 
     def _delete(self) -> None:
         deleted, self._to_delete = self._to_delete, []
-        with suppress(JournalError):  # the node has left: these are sent again, and dropped there as duplicates
-            self.table.delete(deleted)
+        if deleted:
+            with suppress(JournalError):  # the node has left: these are sent again, and dropped there as duplicates
+                self.table.delete(deleted)
 
     def _lose(self, run: OutboxRun, stored: StoredRun, cause: LossCause, outcome: str, detail: str) -> None:
         """Record that the messages of a run will not be handled."""
@@ -956,12 +977,18 @@ class DurableOutbox:
 
     # -- making a Post -------------------------------------------------------------------------------------------------
 
-    async def _load_post(self, wanted: SendPost, next_ones: Iterable[SendPost]) -> Post | None:
-        """Load the messages of a Post. Returns None if all are kept by now, or have expired.
+    def _in_memory(self, wanted: SendPost) -> Payloads | None:
+        """The payloads of a Post, unless some must be read from the journal."""
+        found = {}
+        for run in wanted.runs:
+            if (stored := self._runs.get(run)) is not None:
+                if stored.payloads is None:
+                    return None
+                found[run] = stored.payloads
+        return found
 
-        If this needs the journal, it reads the payloads of the ``next_ones`` too.
-        """
-        payloads = await self._read(wanted.runs, (run for post in next_ones for run in post.runs))
+    def _make_post(self, wanted: SendPost, payloads: Payloads) -> Post | None:
+        """Returns None if all messages of the Post are kept by now, or have expired."""
         wall_ms = self._runtime.wall_ms()
         posted: list[PostedMessage] = []
         terms: list[PostTerms] = []
@@ -1006,7 +1033,7 @@ class DurableOutbox:
             )
         return Post(self._journal_id, posted, self._epoch, terms) if posted else None
 
-    async def _read(self, runs: Iterable[OutboxRun], ahead: Iterable[OutboxRun] = ()) -> dict[OutboxRun, list[bytes]]:
+    async def _read(self, runs: Iterable[OutboxRun], ahead: Iterable[OutboxRun] = ()) -> Payloads:
         """The payloads of runs, from memory or the journal. Those of damaged runs are missing."""
         there = {run: self._runs[run] for run in runs if run in self._runs}
         found = {run: stored.payloads for run, stored in there.items() if stored.payloads is not None}
@@ -1039,19 +1066,21 @@ class DurableOutbox:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
         self._receive_answers(node_id, note)
         # Only messages of this process have receipts. Others under the same numbers are from before a set-back.
-        for run, outcome, error in _joined(each for each in note.handled if each.epoch in (self._epoch, UNKNOWN)):
+        for run, outcome, error in _joined(note.handled, (self._epoch, UNKNOWN)):
             self._receipts.ended(run, outcome, error)
         for span in note.tried:
             if self._can_report_on(node_id, span.to_agent):
                 self._receive_tried(span)
         self._receive_ended(node_id, note)
-        self._receive_gone(span for span in note.gone if self._can_report_on(node_id, span.to_agent))
+        if note.gone:
+            self._receive_gone(span for span in note.gone if self._can_report_on(node_id, span.to_agent))
         for stream in note.released:
             if self._mesh.home_of(stream.to_agent) == node_id:
                 self._receive_released(stream)
         for stream in note.asked:
             self._absence_tracker.heard_of(stream.to_agent)
-        self._answer(node_id, note.asked)
+        if note.asked:
+            self._answer(node_id, note.asked)
         self._has_news.set()
 
     def _receive_answers(self, node_id: str, note: PostNote) -> None:
@@ -1120,26 +1149,18 @@ class DurableOutbox:
         return earliest(self.machine.next_deadline(), self._look_at if self._movable or self._moved_away else None)
 
 
-def _joined(notes: Iterable[HandledNote]) -> Iterator[tuple[OutboxRun, str, str]]:
-    """The outcomes of messages, with successive messages joined."""
-    first = last = to_agent = priority = 0
-    outcome = error = ""
-    for note in notes:
-        if (note.number, note.to_agent, note.priority) != (last + 1, to_agent, priority) or (
-            note.outcome != outcome or note.error != error
-        ):
-            if last:
-                yield OutboxRun(to_agent, priority, first, last), outcome, error
-            first, to_agent, priority, outcome, error = (
-                note.number,
-                note.to_agent,
-                note.priority,
-                note.outcome,
-                note.error,
-            )
-        last = note.number
-    if last:
-        yield OutboxRun(to_agent, priority, first, last), outcome, error
+def _joined(notes: Iterable[HandledNote], epochs: tuple[int, ...]) -> Iterator[tuple[OutboxRun, str, str]]:
+    """The outcomes of the messages of these epochs, with successive messages joined."""
+    for (to_agent, priority, outcome, error, epoch), same in groupby(notes, _ALL_BUT_NUMBER):
+        if epoch in epochs:
+            numbers = list(map(_NUMBER, same))
+            breaks = [at for at, step in enumerate(map(sub, numbers[1:], numbers), 1) if step != 1]
+            for begin, end in pairwise((0, *breaks, len(numbers))):
+                yield OutboxRun(to_agent, priority, numbers[begin], numbers[end - 1]), outcome, error
+
+
+_ALL_BUT_NUMBER: Final = attrgetter("to_agent", "priority", "outcome", "error", "epoch")
+_NUMBER: Final = attrgetter("number")
 
 
 def resent_run(letter: StoredRun, to_agent: int, wall_ms: int, to: str = "") -> StoredRun:

@@ -7,12 +7,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 from typing import Final
 
 from msgspec.structs import astuple
 
-from zmesh.core.durable import Gap, InboxRun, Kept, SendPost, StreamKey
+from zmesh.core.durable import Gap, InboxRun, Kept, OutboxRun, SendPost, StreamKey
 from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
@@ -31,6 +31,8 @@ from zmesh.wire.limits import INLINE_BYTES
 
 TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
 
+Payloads = dict[OutboxRun, list[bytes]]
+
 
 # -- Posts on their way over the links ---------------------------------------------------------------------------------
 
@@ -40,6 +42,7 @@ class _PostQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[SendPost] = deque()
+        self.unsent: tuple[Route, bytes] | None = None  # the one before them, which is encoded already
         self.link: Outbox | None = None  # the one that the last Post was sent over
         self.times_forgotten = 0  # of that link, at that time
         self.is_busy = False
@@ -59,24 +62,29 @@ class PostQueues:
         runtime: NodeRuntime,
         link_to: Callable[[str], Outbox],
         deliver_here: Callable[[Post], None],
-        load: Callable[[SendPost, Iterable[SendPost]], Awaitable[Post | None]],
+        in_memory: Callable[[SendPost], Payloads | None],
+        read: Callable[[Iterable[OutboxRun], Iterable[OutboxRun]], Awaitable[Payloads]],
+        make: Callable[[SendPost, Payloads], Post | None],
         connection_lost: Callable[[str], None],
     ) -> None:
-        """``connection_lost`` gets the node: Posts that were sent to it, and not answered, must be sent again."""
+        """``read`` gets the runs of a Post whose payloads are not all ``in_memory``, and those of the next ones.
+
+        ``connection_lost`` gets the node: Posts that were sent to it, and not answered, must be sent again.
+        """
         self._runtime = runtime
         self._link_to = link_to
         self._deliver_here = deliver_here
-        self._load = load
+        self._in_memory, self._read, self._make = in_memory, read, make
         self._connection_lost = connection_lost
         self._queues: dict[str, _PostQueue] = {}
 
     def add(self, post: SendPost) -> None:
         """Send a Post, after the earlier ones."""
-        queue = self._queues.setdefault(post.node_id, _PostQueue())
+        queue = self._queues.get(post.node_id) or self._queues.setdefault(post.node_id, _PostQueue())
         queue.waiting.append(post)
         if not queue.is_busy:
             queue.is_busy = True
-            self._runtime.tasks.keep("posting durable messages", partial(self._send_queue, post.node_id, queue))
+            self._runtime.loop.call_soon(self._begin, post.node_id, queue)
 
     def review(self) -> None:
         """Find the connections that are over."""
@@ -85,32 +93,58 @@ class PostQueues:
                 self._lost(node_id, queue)
 
     def _lost(self, node_id: str, queue: _PostQueue) -> None:
-        queue.link = None
+        queue.link = queue.unsent = None
         queue.waiting.clear()
         self._connection_lost(node_id)
 
+    def _begin(self, node_id: str, queue: _PostQueue) -> None:
+        """Send the Posts that need not wait for the journal or the link. A task, which costs more, sends the others."""
+        unsent = None
+        try:
+            while queue.waiting and unsent is None and (payloads := self._in_memory(queue.waiting[0])) is not None:
+                unsent = self._send_next(node_id, queue, payloads)
+        finally:
+            queue.unsent, queue.is_busy = unsent, bool(queue.waiting or unsent)
+            if queue.is_busy:
+                self._runtime.tasks.keep("posting durable messages", partial(self._send_queue, node_id, queue))
+
     async def _send_queue(self, node_id: str, queue: _PostQueue) -> None:
-        while queue.waiting:
+        while queue.waiting or queue.unsent:
+            if queue.unsent is not None:
+                (route, payload), queue.unsent = queue.unsent, None
+                await self._send_slowly(node_id, queue, route, payload)
+                continue
             wanted = queue.waiting[0]
-            post = await self._load(wanted, islice(queue.waiting, 1, None))
-            if not queue.waiting or queue.waiting[0] is not wanted:
-                continue  # the connection was lost meanwhile
-            queue.waiting.popleft()
-            if post is not None:
-                await self._send(node_id, queue, post)
+            payloads = await self._read(
+                wanted.runs, (run for post in islice(queue.waiting, 1, None) for run in post.runs)
+            )
+            if queue.waiting and queue.waiting[0] is wanted:  # else the connection was lost meanwhile
+                queue.unsent = self._send_next(node_id, queue, payloads)
         queue.is_busy = False
 
-    async def _send(self, node_id: str, queue: _PostQueue, post: Post) -> None:
+    def _send_next(self, node_id: str, queue: _PostQueue, payloads: Payloads) -> tuple[Route, bytes] | None:
+        """Send the first Post. If it is large, or the link has no room, return it with its route instead."""
+        post = self._make(queue.waiting.popleft(), payloads)
+        if post is None:
+            return None
         if node_id == self._runtime.node_id:
             self._deliver_here(post)
-            return
+            return None
         link = self._link_to(node_id)
         if queue.is_lost or (queue.link is not None and queue.link is not link):
             self._lost(node_id, queue)  # all that left over the old link is sent again, this Post too
-            return
+            return None
         queue.link, queue.times_forgotten = link, link.times_forgotten
-        payload = encode_post(post)
-        route = Route(link, Kind.POST, 0, 0, 0, 0, 0)
+        route, payload = Route(link, Kind.POST, 0, 0, 0, 0, 0), encode_post(post)
+        if len(payload) > INLINE_BYTES or link.budget <= 0 or link.closed is not None:
+            return route, payload
+        link.append(route, payload)
+        if not queue.waiting:
+            link.flush_soonest()
+        return None
+
+    async def _send_slowly(self, node_id: str, queue: _PostQueue, route: Route, payload: bytes) -> None:
+        link = route.outbox
         try:
             if len(payload) > INLINE_BYTES:
                 await link.send_large(route, payload)
@@ -174,8 +208,8 @@ class PostNotes:
     def handled(self, run: InboxRun, outcome: str, error: str, epoch: int) -> None:
         """Report the outcome of messages."""
         key, handled = run.stream, self._note(run.stream.journal_id).handled
-        for number in range(run.first, run.last + 1):
-            handled.append(HandledNote(key.to_agent, key.priority, number, outcome, error[:MAX_ERROR_CHARS], epoch))
+        numbers, rest = range(run.first, run.last + 1), map(repeat, (outcome, error[:MAX_ERROR_CHARS], epoch))
+        handled += map(HandledNote, repeat(key.to_agent), repeat(key.priority), numbers, *rest)
 
     async def heard_by(self, node_id: str) -> None:
         """Wait until a node has the notes of earlier turns of the loop, for at most ``TELLING_S``."""
@@ -192,6 +226,11 @@ class PostNotes:
                 self._runtime.loop.call_soon(self._send_all)
             note = self._open[journal_id] = PostNote(journal_id)
         return note
+
+    def send_open(self) -> None:
+        """Do not wait for the end of this turn of the loop, unless a note is for this node itself."""
+        if self._runtime.node_id not in map(self.senders.get, self._open):
+            self._send_all()
 
     def _send_all(self) -> None:
         notes, self._open = self._open, {}
@@ -216,6 +255,8 @@ class PostNotes:
                 self._runtime.tasks.spawn(_send_large(route, payload))
             elif link.closed is None:
                 link.append(route, payload)  # even without credit: it is small, and makes room at the sender
+        if note.kept:
+            link.flush_soonest()  # else it would wait for the handlers of its messages
 
 
 async def _send_large(route: Route, payload: bytes) -> None:

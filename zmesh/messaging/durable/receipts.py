@@ -11,7 +11,7 @@ from weakref import ref
 
 from zmesh.core.durable import OutboxRun
 from zmesh.errors import MessageFailed, NetworkError
-from zmesh.messaging.delivery_status import message_failure
+from zmesh.messaging.delivery_status import Receipt, message_failure
 
 SPARE: Final = 512  # runs without receipts, or agents without messages, that may collect before they are removed
 HANDLED: Final = "handled"
@@ -34,6 +34,12 @@ class RunProgress:
         self._receipts = receipts
         self._outcomes: dict[int, NetworkError | str] = {}  # "handled", or why a message was not
         self._waiting: list[list[tuple[int, asyncio.Future[None]]]] = [[], [], []]  # by stage: numbers, and futures
+
+    def give_receipts(self, futures: list[asyncio.Future[Receipt]]) -> None:
+        """Wake the senders of the messages."""
+        for number, future in zip(self.numbers, futures, strict=False):  # jobs that are taken over have one for all
+            if not future.done():  # else the sender was cancelled, and nobody asks for the receipt
+                future.set_result(Receipt(self, number))
 
     def is_sent(self, _number: int) -> bool:
         """Whether the message has left in a Post."""
@@ -84,11 +90,12 @@ class RunProgress:
 
     def ended(self, first: int, last: int, cause: str, error: str) -> None:
         """Record that messages were handled, or never will be."""
-        for number in range(first, last + 1):
-            message_id = f"{self.receipt_prefix}{number:x}"
-            self._outcomes[number] = HANDLED if cause == HANDLED else message_failure(message_id, cause, error)
         if cause == HANDLED:
+            self._outcomes |= dict.fromkeys(range(first, last + 1), HANDLED)
             self.reached(KEPT)
+        else:
+            for number in range(first, last + 1):
+                self._outcomes[number] = message_failure(f"{self.receipt_prefix}{number:x}", cause, error)
         self._tell_outcomes()
 
     def stop(self, error: NetworkError) -> None:
