@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.core.broadcast import PatternIndex, Record, matches
-from zmesh.core.life import PRIORITIES, LossCause
+from zmesh.core.life import PRIORITIES, SHARE, LossCause
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.groups.members import (
     UNKNOWN_S,
@@ -44,6 +44,7 @@ from zmesh.messaging.groups.parcels import Parcels
 from zmesh.messaging.mailbox import Batch, Mailbox, Mailboxes
 from zmesh.messaging.outbox import HIGH, Origin, of_trace, retained_messages
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.policy.rules import Act
 from zmesh.wire.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.wire.parcels import MAX_ASKED, NewestMessage, NewestRound, Subject, WantNewest, WantRetained
@@ -107,9 +108,11 @@ class Viewer:
         self._due = due
         self._stocks: list[dict[Source, Stock]] = [{} for _ in range(PRIORITIES)]  # each source in its turn
         self._hands = [Hand(self) for _ in range(PRIORITIES)]
-        # The number of the last message of each subject: several patterns, and retained messages, may repeat it.
+        # The number of the last message of each subject: retained messages may repeat it.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
-        self._turns = 0
+        self._turns = 0  # that other messages of the agent have had, while one waited here
+        self._overtaken = 0  # how often in a row a lower priority had to wait: then it has a turn
+        self._is_asking = False  # the message whose turn it is waits for the answer to a question
         self._timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
@@ -164,15 +167,16 @@ class Viewer:
     # -- to the agent --------------------------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Give the agent what it is ready for, urgent messages first. Called from the loop, never from a task."""
-        for priority in reversed(range(PRIORITIES)):
+        """Give the agent what it is ready for, by priority. Called from the loop, never from a task."""
+        self._is_asking = False
+        for priority in sorted(range(PRIORITIES), reverse=self._overtaken < SHARE):
             stocks, hand = self._stocks[priority], self._hands[priority]
             while stocks and not hand.held_bytes and self._step(stocks, hand):
                 pass
 
     def _step(self, stocks: dict[Source, Stock], hand: Hand) -> bool:
         """Ask for rounds, and hand over the next message. Returns whether one was handed over."""
-        is_ready = self._is_ready()
+        is_ready = not self._is_asking and self._is_ready()
         for source in [source for source, stock in stocks.items() if not stock.newest_at]:
             if is_ready or source.priority >= HIGH:
                 del stocks[source]
@@ -221,7 +225,7 @@ class Viewer:
             return True
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._runtime.loop.call_later(wait_s, self.wake)
+        self._timer, self._is_asking = self._runtime.loop.call_later(wait_s, self.wake), True
         return False
 
     def _hand_over(self, source: Source, message: NewestMessage, hand: Hand) -> None:
@@ -246,7 +250,9 @@ class Viewer:
             messages = of_trace(messages, message.trace)
         share = len(opened.payload) + RECORD_OVERHEAD_BYTES
         self._turns, self.served_at = 0, runtime.clock()
-        held = self._mailbox.deliver(Batch(messages, 1, hand, None, share, None, priority=source.priority))
+        self._overtaken = self._overtaken + 1 if any(self._stocks[: source.priority]) else 0
+        batch = Batch(messages, 1, hand, None, share, None, priority=source.priority, trace=message.trace or NO_TRACE)
+        held = self._mailbox.deliver(batch)
         hand.held_bytes += held * share
 
 
@@ -403,9 +409,17 @@ class Viewers:
         else:
             source.is_owed, source.delay_ms = True, min(source.delay_ms, delay_ms)
         for viewer in self.by_topic[topic]:
-            wanted = [one for one in round_.messages if viewer.topics[topic] or not one.is_retained]
+            wanted = [one for one in round_.messages if self._is_wanted(viewer, topic, one)]
             viewer.put(source, self._for(viewer, node_id, wanted), now - (delay_ms - source.delay_ms) / 1000)
             viewer.confirm(source, confirmed, now)
+
+    def _is_wanted(self, viewer: Viewer, topic: bytes, message: NewestMessage) -> bool:
+        """Of an agent's subscriptions that match a group, the oldest brings it: only one can know what is newest."""
+        if message.is_retained:
+            return viewer.topics[topic] > 0
+        if len(viewer.topics) == 1 or len(matching := self._index.match(message.group)) == 1:
+            return True
+        return topic == next(one for one in viewer.topics if one in matching)
 
     def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
         """Take the messages that a publisher of an earlier version sends to all its subscribers."""
