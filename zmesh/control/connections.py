@@ -98,6 +98,11 @@ class Reactor:
             self._unsure.pop(watch, None)
             self._epoll.unregister(watch.descriptor)
 
+    def drained(self, watched: Watched) -> None:
+        """Save the check after a callback, which has just found that its socket has no more input."""
+        if (watch := self._watches.get(watched)) is not None:
+            self._unsure.pop(watch, None)
+
     def call(self, action: Callable[[], None]) -> None:
         """Run ``action`` on the control thread soon, after earlier ones. Safe in any thread."""
         self._calls.append(action)
@@ -109,7 +114,7 @@ class Reactor:
 
     def wait(self, timeout_s: float) -> list[Callable[[], None]]:
         """Wait up to ``timeout_s``, and return the callbacks that are due."""
-        ready = [watch for watch in self._unsure if _is_ready(watch)]
+        ready = list(filter(_is_ready, self._unsure))
         self._unsure.clear()
         for descriptor, _ in self._epoll.poll(0 if ready else timeout_s, MAX_READY):
             watch = self._by_descriptor.get(descriptor)
@@ -117,9 +122,13 @@ class Reactor:
                 self._drain_wake()
             elif watch not in ready and _is_ready(watch):
                 ready.append(watch)
-        ready.sort(key=attrgetter("number"))
-        self._unsure.update((watch, None) for watch in ready if not isinstance(watch.watched, int))
-        due = [watch.callback for watch in ready]
+        if len(ready) > 1:
+            ready.sort(key=attrgetter("number"))
+        due = []
+        for watch in ready:
+            due.append(watch.callback)
+            if not isinstance(watch.watched, int):
+                self._unsure[watch] = None
         while self._calls:
             due.append(self._calls.popleft())
         return due

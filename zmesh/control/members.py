@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from math import inf
 from typing import Final, TypeVar
 
 import zmq
@@ -55,6 +56,7 @@ from zmesh.interfaces import (
     SharedPlaneState,
 )
 from zmesh.model import now_ms
+from zmesh.process.alarms import earliest
 from zmesh.security import CertificateRefused, Identity, VerifiedCertificate, Verifier
 from zmesh.security.certificates import StatementSigner
 from zmesh.security.policy.order import PolicyOrder
@@ -176,7 +178,7 @@ class Members:
         self.machine = Membership(own, settings, notary, random, record=encode_record(record), rulings=self.rulings)
         allowed.when_expelled(self._expelled)
         allowed.when_admitted(self._admitted)
-        self._router = router
+        self._router, self._reactor = router, reactor
         self._links = links
         self._verifier = verifier
         self.allowed = allowed
@@ -248,6 +250,7 @@ class Members:
         """Receive the waiting frames of members."""
         for _ in range(FRAMES_PER_TURN):
             if not has_input(self._router):
+                self._reactor.drained(self._router)
                 return
             self._receive(receive_frames(self._router))
 
@@ -282,7 +285,9 @@ class Members:
                 self._confirmed_ms = self.heard_ms[sender]
         else:
             self.has_news = True
-        self._do(self.machine.receive(self._clock(), sender, message))
+        if effects := self.machine.receive(self._clock(), sender, message):
+            self.has_news = True
+            self._do(effects)
 
     def connection_closed(self, descriptor: int) -> None:
         """Handle the end of an incoming control connection. Our own connection to that node may still be up."""
@@ -297,8 +302,13 @@ class Members:
         due = self.machine.next_deadline()
         if due is None:
             return None
-        probe_due = self._probes.next_deadline()
-        return min(due, due if probe_due is None else probe_due, *self._returning.values())
+        return min(due, self.own_deadline())
+
+    def own_deadline(self) -> float:
+        """The same without the protocol's deadline."""
+        if self.machine.left:
+            return inf
+        return earliest(self._probes.next_deadline(), *self._returning.values())
 
     def handle_timeout(self) -> None:
         now = self._clock()

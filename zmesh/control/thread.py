@@ -30,7 +30,7 @@ from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlNotice, Loads, SharedPlaneState
 from zmesh.messaging import mailbox
 from zmesh.model import now_ms
-from zmesh.process.alarms import PULSE_S, pulse_s
+from zmesh.process.alarms import PULSE_S, earliest, pulse_s
 from zmesh.process.memory import RETURN_S, return_freed_memory
 from zmesh.security import Identity, Verifier
 from zmesh.security.certificates import check_signature
@@ -340,7 +340,7 @@ def _shown(frame: FrameType) -> str:
 
 GOODBYE_S: Final = 0.5  # how long goodbyes wait for connections that are not established yet
 REVIEW_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections that are not established
-EARLY_SHARE: Final = 0.05  # of a pulse: so much earlier or later it is done with a heartbeat, which saves a wake-up
+EARLY_SHARE: Final = 0.11  # of a pulse: so much earlier or later it is done with a heartbeat, which saves a wake-up
 
 
 class ControlLoop:
@@ -444,11 +444,7 @@ class ControlLoop:
             while not self._has_ended():
                 self._standstill.begin()
                 self._guarded(self._handle_timeouts)
-                patience_s = self._patience_s()
-                for action in self._reactor.wait(patience_s):
-                    self._has_news = self._has_news or action != self.members.handle_frames
-                    self._guarded(action)
-                self._standstill.end(patience_s)
+                self._standstill.end(self._wait())
         finally:
             self._close()
 
@@ -506,16 +502,31 @@ class ControlLoop:
             if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=what, reason=reason):
                 logger.exception("the node continues after an error in zmesh: please report it")
 
-    def _patience_s(self) -> float:
-        deadlines = (
-            self.members.next_deadline(),
+    def _wait(self) -> float:
+        """Handle input until something may be due. Returns the time for which it has meant to wait.
+
+        Heartbeats that change nothing are the only input at rest, so they get the shortest way.
+        """
+        members, began = self.members, time.monotonic()
+        heartbeats = [members.handle_frames]
+        due = earliest(
+            members.own_deadline(),
             self.introductions.next_deadline(),
             self.server.next_deadline(),
-            self._review_at if self._has_news or self.members.has_news else None,
+            self._review_at if self._has_news or members.has_news else None,
             self._pulse_at + self._pulse_s * EARLY_SHARE,
             self._ends_at,
         )
-        return max(0.0, min(at for at in deadlines if at is not None) - time.monotonic())
+        while True:
+            beat_at = members.machine.next_deadline()
+            until = due if beat_at is None or due < beat_at else beat_at
+            actions = self._reactor.wait(max(0.0, until - time.monotonic()))
+            if actions and actions != heartbeats:
+                self._has_news = True
+            for action in actions:
+                self._guarded(action)
+            if actions != heartbeats or members.has_news or time.monotonic() >= until:
+                return max(0.0, until - began)
 
     def _handle_timeouts(self) -> None:
         now = time.monotonic()

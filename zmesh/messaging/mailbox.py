@@ -328,7 +328,7 @@ class Mailbox:
         finally:
             if token is not None and work.task is None:  # else the context is that of one handler alone
                 DEADLINE.reset(token)
-        if message is not None and deadline is not None and clock() > deadline:
+        if message is not None and deadline is not None and self.clock() > deadline:
             self.failures.answered_late()  # its handler has never waited, so nothing could cancel it
 
     async def _complete(

@@ -189,6 +189,7 @@ LONGEST_BLOCK_S: Final = 4.0  # the control thread reports longer ones, with the
 LOOP_WINDOW_S: Final = 30.0
 BLOCKED_SHARE: Final = 0.2  # of the window. The problem ends below half of it
 ALERT_FACTOR: Final = 4 / BLOCKED_SHARE  # how long the next block is watched for, in lengths of the last one
+LOOKS_IN_BLOCK: Final = 8  # meanwhile, within that length: more would add to the load of a machine that is too busy
 
 
 class LoopWatch:
@@ -205,12 +206,15 @@ class LoopWatch:
             self._blocks.append((now, late_s))
 
     def look(self, now: float) -> float:
-        """Only a timer that is due can be late. So after a block this asks for every tick, and else for each pulse."""
+        """Only a timer that is due can be late. So after a block this looks often, and else at each pulse."""
         if now >= self._look_at:
             self._look_at = now + LOOK_S / 2
             self._judge(now)
-        is_alert = bool(self._blocks) and now - self._blocks[-1][0] < ALERT_FACTOR * self._blocks[-1][1]
-        return now if is_alert else self._runtime.alarms.next_pulse(now)
+        pulse_at = self._runtime.alarms.next_pulse(now)
+        if not self._blocks or self._limit_s >= LOOP_WINDOW_S:
+            return pulse_at
+        ended_at, late_s = self._blocks[-1]
+        return min(pulse_at, now + late_s / LOOKS_IN_BLOCK) if now - ended_at < ALERT_FACTOR * late_s else pulse_at
 
     def _judge(self, now: float) -> None:
         while self._blocks and self._blocks[0][0] < now - LOOP_WINDOW_S:

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import floor, inf
 from typing import Final
-
-from msgspec import Struct
 
 TICK_S: Final = 0.02  # the least time between two rings, and so the most by which a look is late
 PULSE_S: Final = 1.0  # between two checks of what nobody announces, such as a blocked loop or a full disk
@@ -32,7 +31,8 @@ def earliest(*times: float | None) -> float:
     return min((at for at in times if at is not None), default=inf)
 
 
-class _Alarm(Struct):
+@dataclass(slots=True)
+class _Alarm:
     spacing_s: float
     due: float = -inf
     not_before: float = -inf

@@ -291,6 +291,10 @@ class FailureDetector:
             self.review_losses()
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
 
+    def postpone(self) -> None:
+        """Move the deadline, which may be that of a neighbour who was heard since."""
+        self.due = self._quiet_due() or self.due
+
     def _quiet_due(self) -> float | None:
         """The next deadline in the usual case that no neighbour is silent or suspected; else None."""
         heard_at = [

@@ -167,6 +167,9 @@ class Membership:
                 and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
             ):
                 neighbour.heard_at, neighbour.number = now, message.number
+                if self._due < self._heartbeats.due:  # else the node would wake to find that nobody is silent
+                    self._detector.postpone()
+                    self._due = min(self._heartbeats.due, self._detector.due, self._rest_due)
                 return ()
         self.begin(now)
         if not self.left:
