@@ -38,7 +38,8 @@ EIGHT, WORKERS = 100, 200
 SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # those of the sender
 
 # What a pair of sides is started with, since it cannot be undone: the ``pattern`` of their jobs.
-DEFAULT, CROWDED, UNDER_POLICY, OWN_LOOP, OVER_TLS = "default", "crowded", "policy", "asyncio", "tls"
+DEFAULT, CROWDED, KEYED = "default", "crowded", "keyed"
+UNDER_POLICY, OWN_LOOP, OVER_TLS = "policy", "asyncio", "tls"
 TRACED = RELAY, UNSAMPLED, SAMPLED = "relay", "unsampled", "sampled"
 SETUPS = {
     UNDER_POLICY: "under a policy",
@@ -134,6 +135,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
         await listener.join_group("rooms.*.temp")
         for number in range(8):
             await (await register(WORKERS + number, handler=counting.plain)).join_group("chores", queue="workers")
+    elif job.pattern == KEYED:
         await network.coordinator.keyed("keyed", Keyed)
     await register(METER, handler=counting.meter)
     announce(network, channel)
@@ -180,6 +182,12 @@ async def _send_with_changing_ttl(sender: Sender, count: int) -> None:
     agent = sender.agent
     for number in range(count):
         await agent.send(PLAIN, PAYLOAD, ttl_ms=60_000 + number % 5000)
+
+
+async def _send_until_deadline(sender: Sender, count: int) -> None:
+    agent, deadline = sender.agent, time.monotonic() + TIMEOUT_S
+    for _ in range(count):
+        await agent.send(PLAIN, PAYLOAD, ttl_ms=int((deadline - time.monotonic()) * 1000))
 
 
 async def _send_by_new_capability(sender: Sender, count: int, name: str) -> None:
@@ -299,6 +307,7 @@ def _sends() -> list[Use]:
         Use("with ttl_ms", with_ttl, 2),
         Use("with a priority", urgently, 2),
         Use("with both ttl_ms and a priority", partial(urgently, ttl_ms=60_000)),
+        Use("with the ttl_ms left to a deadline", _send_until_deadline),
         Use("with another ttl_ms each time", _send_with_changing_ttl),
         Use("by send_message", _send_own_message, 5),
         Use("capability of 1", partial(_send_by_new_capability, name="one")),
@@ -357,7 +366,7 @@ def _requests(tasks: int) -> list[Use]:
         Use("inside a handler", _request, is_in_handler=True),
         Use("to a handler that awaits", partial(_request_in_time, to=AWAITING)),
         Use("to async for and reply", partial(_request_in_time, to=READER)),
-        Use("to keyed agents", _request_by_key),
+        Use("to keyed agents", _request_by_key, setup=KEYED),
         *_in_setups(_request_in_time, {RELAY: 1.2}),
     ]
     return [replace(use, tasks=tasks) for use in uses]
@@ -423,7 +432,7 @@ async def _prepare(sender: Sender, setup: str) -> None:
     network = sender.network
     await network.registry.wait_for_agent(METER, timeout_s=START_S)
     await sender.agent.request(METER, b"0")
-    if setup == DEFAULT:
+    if setup == KEYED:
         sender.keyed = await network.coordinator.keyed("keyed")
     elif setup == UNDER_POLICY:
         await network.apply_policy(POLICY, timeout_s=START_S)

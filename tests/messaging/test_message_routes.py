@@ -124,3 +124,24 @@ async def test_long_ids_and_headers_count_towards_the_size_of_a_frame(mesh: Simu
     await receipts[-1].delivered()
     after = a.statistics()
     assert after.frames_sent - before.frames_sent > 1
+
+
+@DESTINATIONS
+@simulated
+async def test_messages_for_a_full_mailbox_wait_and_share_runs(mesh: SimulatedMesh, to: Any) -> None:
+    got: list[int] = []
+
+    async def slowly(message: AgentMessage) -> None:
+        await asyncio.sleep(0.01)
+        got.append(int.from_bytes(message.payload))
+
+    a, _, seven = await seven_and_nine(mesh, slowly, mailbox_limit=100, concurrency=1)
+    for number in range(600):
+        if number == 150:
+            await asyncio.sleep(0.1)  # until the sender knows that the mailbox is full
+            before = a.statistics().bytes_sent
+        receipt = await seven.send(to, number.to_bytes(2), ttl_ms=60_000)
+        assert number - len(got) <= 150
+    await receipt.handled()
+    assert got == list(range(600))
+    assert a.statistics().bytes_sent - before < 450 * 10  # a run for each would need 18 bytes

@@ -163,11 +163,9 @@ class Agent:
         except TypeError:  # a list has no hash
             check_destination(to)
             raise
-        if route is None:
-            found = self._by_capability.get(to)
-            receipt = None if found is None else found.send(payload, priority, ttl_ms, message_type, None)
-        elif (
-            priority is route.priority
+        if (
+            route is not None
+            and priority is route.priority
             and ttl_ms is route.ttl_ms  # a float that is equal would be an error
             and message_type is route.message_type
             and (budget := (outbox := route.outbox).budget) > 0
@@ -181,6 +179,8 @@ class Agent:
                 return Receipt(outbox, number)
             number = outbox.add_to_bundle(route, payload) if size <= self._most_bytes else 0
             receipt = Receipt(outbox, number) if number else None
+        elif (found := self._by_capability.get(to)) is not None:
+            receipt = found.send(payload, priority, ttl_ms, message_type, None)
         else:
             receipt = self._routes.send_at_once(self.agent_id, to, payload, priority, ttl_ms, message_type)
         return receipt or await self._messenger.send(self, to, payload, priority, ttl_ms, message_type)

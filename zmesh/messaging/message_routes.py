@@ -12,7 +12,7 @@ from typing import Final
 from zmesh.messaging.arguments import check_destination, check_terms
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.outbox import Label, Route
-from zmesh.messaging.routing import COUNTED, KEYED, Destination, Router, has_room
+from zmesh.messaging.routing import COUNTED, KEYED, Destination, Router
 from zmesh.model import Capability, MessagePriority, MessageType
 from zmesh.wire.data import Kind, TraceHeaders
 from zmesh.wire.limits import INLINE_BYTES, MAX_TTL_MS, RECORD_OVERHEAD_BYTES
@@ -28,13 +28,13 @@ UNENDING: Final = 1 << 30  # the key alone decides
 class MessageRoutes:
     """The routes of one agent, or those of ``AgentNetwork.send_message``, until the mesh changes."""
 
-    __slots__ = ("_traced", "by_agent", "by_capability", "most_bytes")
+    __slots__ = ("_others", "by_agent", "by_capability", "most_bytes")
 
     def __init__(self, max_message_bytes: int) -> None:
         self.most_bytes = min(max_message_bytes, INLINE_BYTES)  # of a message that is sent at once
         # ``Agent.send`` appends to these without a further look, so none has a trace or leads to a full mailbox.
         self.by_agent: dict[object, Route] = {}
-        self._traced: dict[object, Route] = {}
+        self._others: dict[object, Route] = {}  # those that do
         self.by_capability: dict[object, CapabilityRoute] = {}
 
     def send_at_once(
@@ -56,22 +56,22 @@ class MessageRoutes:
             check_destination(to)
             found = self.by_capability.get(to)
             return None if found is None else found.send(payload, priority, ttl_ms, message_type, trace)
-        routes = self.by_agent if trace is None else self._traced
-        route = routes.get(to)
+        route = (self.by_agent.get(to) if trace is None else None) or self._others.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.most_bytes:
             return None
         outbox = route.outbox
-        if (outbox.budget <= 0 or outbox.full_mailboxes) and not has_room(outbox, to):
+        route = on_terms(route, from_agent, priority, ttl_ms, message_type, trace)
+        if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
-        route = routes[to] = on_terms(route, from_agent, priority, ttl_ms, message_type, trace)
+        (self.by_agent if trace is None and to not in outbox.full_mailboxes else self._others)[to] = route
         if label is None:
             return Receipt(outbox, outbox.append(route, payload))
         return Receipt(outbox, outbox.append_labelled(route, payload, label), label[0])
 
     def remember(self, route: Route) -> None:
         """Cache the route of a message by id."""
-        if route.to_agent not in route.outbox.full_mailboxes:
-            (self.by_agent if route.trace is None else self._traced)[route.to_agent] = route
+        is_plain = route.trace is None and route.to_agent not in route.outbox.full_mailboxes
+        (self.by_agent if is_plain else self._others)[route.to_agent] = route
 
     def remember_capability(self, router: Router, from_agent: int, to: Capability) -> None:
         """Cache the choices for a capability from now on."""
@@ -83,13 +83,22 @@ class MessageRoutes:
     def forget(self, to: int) -> None:
         """Discard the route to an agent, and those of all capabilities."""
         self.by_agent.pop(to, None)
-        self._traced.pop(to, None)
+        self._others.pop(to, None)
         self.by_capability.clear()
 
     def clear(self) -> None:
         self.by_agent.clear()
-        self._traced.clear()
+        self._others.clear()
         self.by_capability.clear()
+
+
+def take_room(route: Route) -> bool:
+    """Whether a message need not wait. If its mailbox is full, it then counts against what the receiver allows."""
+    outbox = route.outbox
+    if outbox.budget <= 0 and outbox.closed is None:
+        outbox.flush()  # perhaps only the frame is full, and there is credit
+    paced = outbox.full_mailboxes.get(route.to_agent)
+    return outbox.budget > 0 and (paced is None or paced.may_send(route.priority))
 
 
 def on_terms(
@@ -174,7 +183,7 @@ class CapabilityRoute:
         ):
             route = self._choose(priority, ttl_ms, message_type, trace)
         outbox = route.outbox
-        if outbox.budget <= 0 or outbox.full_mailboxes:
+        if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
         self._left -= 1
         payloads = route.payloads
