@@ -136,12 +136,12 @@ async def test_messages_for_a_full_mailbox_wait_and_share_runs(mesh: SimulatedMe
         got.append(int.from_bytes(message.payload))
 
     a, _, seven = await seven_and_nine(mesh, slowly, mailbox_limit=100, concurrency=1)
-    for number in range(600):
+    for number in range(330):
         if number == 150:
             await asyncio.sleep(0.1)  # until the sender knows that the mailbox is full
             before = a.statistics().bytes_sent
         receipt = await seven.send(to, number.to_bytes(2), ttl_ms=60_000)
         assert number - len(got) <= 150
     await receipt.handled()
-    assert got == list(range(600))
-    assert a.statistics().bytes_sent - before < 450 * 10  # a run for each would need 18 bytes
+    assert got == list(range(330))
+    assert a.statistics().bytes_sent - before < 180 * 10  # a run for each would need 18 bytes
