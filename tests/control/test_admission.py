@@ -186,9 +186,14 @@ def say_nothing(*clients: tuple[str, int]) -> None:
                 pass  # its greeting
 
 
+@pytest.fixture
+def short_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmesh.transport.zeromq.CONTROL_HANDSHAKE_MS", 3000)
+
+
 @pytest.mark.slow
 def test_who_says_nothing_is_told_of_where_no_node_has_been(
-    pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
+    short_handshakes: None, pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Between nodes, on a busy machine, a handshake may take longer than it is granted: that is forgiven."""
     monkeypatch.setattr(admission, "QUIET_S", 0.1)

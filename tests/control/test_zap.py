@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from tests.control.mesh import Mesh
 from zmesh.control.admission import (
+    CONTROL_HOLD_S,
     HOLD_S,
     MAX_ADDRESSES,
     MAX_HELD,
@@ -165,7 +166,7 @@ def test_any_key_may_introduce_itself_and_only_admitted_keys_may_use_the_other_p
         assert gate.ask(key, domain=INTRODUCTION) == [(OK, key.decode())]
     for domain in (CONTROL, DATA, PUBLISH):
         assert (gate.ask(known, domain=domain), gate.ask(unknown, domain=domain)) == ([(OK, "b")], [])
-    assert gate.review(HOLD_S) == [(RETRY, "")] * 3
+    assert (gate.review(HOLD_S), gate.review(CONTROL_HOLD_S)) == ([(RETRY, "")] * 2, [(RETRY, "")])
     assert (gate.zap.accepted, gate.zap.refused) == (5, 3)
 
 

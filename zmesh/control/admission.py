@@ -146,6 +146,7 @@ KEY_BYTES: Final = 32
 # A client that ZAP tells to try again only does so when its handshake times out, 3 s later (tested with libzmq 4.3.5).
 # An unknown node may be admitted in a moment. Therefore its request is held, and answered before that time.
 HOLD_S: Final = 1.0  # the request waits for this time, and until the next review
+CONTROL_HOLD_S: Final = 10.0  # the same at the control port, whose handshakes may take 12 s
 MAX_HELD: Final = 1024
 # How much later than its neighbours a node may learn of another one. This is the longest wait of joins for a common
 # view, plus two stewards that do nothing, plus the introduction that follows if that is not enough.
@@ -166,7 +167,7 @@ class _UnknownClient(Struct, frozen=True):
 class _HeldRequest(Struct, frozen=True):
     """A ZAP request that is not answered yet. ``request`` has the two frames that identify it to libzmq."""
 
-    since: float
+    until: float
     request: tuple[bytes, bytes]
     key: bytes
     address: str
@@ -245,7 +246,7 @@ class ZapHandler:
         before it has heard of them.
         """
         now = self._clock()
-        self._settle([held for held in self._held if held.since <= now - HOLD_S * self._slowness])
+        self._settle([held for held in self._held if held.until <= now])
         long_ago = now - STRANGER_GRACE_S * self._slowness
         for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
             stranger = self.strangers.pop(key)
@@ -296,7 +297,8 @@ class ZapHandler:
             self.strangers.setdefault(key, _UnknownClient(self._clock(), domain, address))
         if len(self._held) >= MAX_HELD:
             return self._retry_later()
-        self._held.append(_HeldRequest(self._clock(), (frames[0], frames[3]), key, address))
+        hold_s = max(HOLD_S * self._slowness, CONTROL_HOLD_S if domain == ZAP_DOMAINS[1] else 0.0)
+        self._held.append(_HeldRequest(self._clock() + hold_s, (frames[0], frames[3]), key, address))
         return None
 
     def _decide_known(self, admitted: AdmittedNode, address: str) -> tuple[bytes, bytes]:

@@ -36,6 +36,7 @@ from zmesh.transport.zeromq import (
     NoMoreFiles,
     SocketMonitor,
     endpoint,
+    limit_handshake,
     monitored,
     needs_files,
 )
@@ -192,7 +193,7 @@ def client_socket(
     dealer.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     dealer.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     dealer.setsockopt(zmq.CONNECT_TIMEOUT, HANDSHAKE_MS)
-    dealer.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+    limit_handshake(dealer, is_control=True)
     for option, value in KEEPALIVE.items():
         dealer.setsockopt(option, value)
     return dealer

@@ -100,6 +100,7 @@ MAX_DETAIL: Final = 1024  # of a rejection's text
 REVIEW_S: Final = 0.05  # between checks whether waiting requests can be answered
 MAX_WAITING: Final = 256
 RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
+SAME_ENROLMENT_S: Final = 15.0  # as long as a machine waits for its answer
 MAX_RENEWED: Final = 4096
 
 
@@ -132,6 +133,7 @@ class IntroductionServer:
         self._members = members
         self._waiting: list[_WaitingRequest] = []
         self._renewed_at: dict[str, float] = {}  # the times of the members' last renewals, by name
+        self._enrolled: dict[Enrol, tuple[float, EnrolAnswer]] = {}  # the latest answers with their times, in order
         self._review_at = 0.0
         self._router = router
         self._identity = identity
@@ -234,9 +236,7 @@ class IntroductionServer:
         try:
             if self._is_revoked(key_names(enrol.curve_public, enrol.signing_public)):
                 return self._reject("revoked", REVOKED_KEYS, source)
-            answer = authority.enrol(
-                request, self._now_ms(), self._is_taken, lambda label: self._is_withdrawn(label, authority)
-            )
+            answer = self._enrol_once(enrol, request, authority)
         except InvitationError as error:
             return self._reject("invitation", str(error), source)
         except KeystoreError as error:
@@ -247,6 +247,18 @@ class IntroductionServer:
             return self._reject("invitation", "the enrolment request has no proper CURVE key", source)
         self.enrolments += 1
         return SealedEnrolment(answer.sealed, self._lacking(enrol.rulings))
+
+    def _enrol_once(self, enrol: Enrol, request: EnrolRequest, authority: Authority) -> EnrolAnswer:
+        """A machine asks at all our addresses at once, and must not use up its invitation once for each."""
+        now = time.monotonic()
+        while self._enrolled and next(iter(self._enrolled.values()))[0] < now - SAME_ENROLMENT_S:
+            del self._enrolled[next(iter(self._enrolled))]
+        if enrol not in self._enrolled:
+            answer = authority.enrol(
+                request, self._now_ms(), self._is_taken, lambda label: self._is_withdrawn(label, authority)
+            )
+            self._enrolled[enrol] = now, answer
+        return self._enrolled[enrol][1]
 
     def _is_revoked(self, keys: KeyNames) -> bool:
         ruling = self._rulings.ruling_on(keys)
@@ -308,6 +320,8 @@ class _Dealer(Struct):
     monitor: SocketMonitor
     address: _Address
     is_answering: bool = False  # it is connected, and may turn out to be a node of this mesh
+    is_connected: bool = False  # by its first TCP connection: the request is sent only once
+    is_broken: bool = False  # that connection has ended
     has_spoken: bool = False  # the handshake has begun: it has succeeded, or failed with a reason
 
 
@@ -357,10 +371,14 @@ class Dials:
         self._dials: dict[int, _Dial] = {}
         self.opened = 0
 
-    def answering(self) -> set[str]:
-        """The addresses at which a handshake or an answer is under way. Safe on any thread."""
-        dealers = [dealer for dial in list(self._dials.values()) for dealer in dial.dealers]
-        return {endpoint(*dealer.address) for dealer in dealers if dealer.is_answering}
+    def answering(self, is_overdue: Callable[[int], bool]) -> set[str]:
+        """The addresses at which a handshake or an answer is under way, and not overdue. Safe on any thread."""
+        dials = [dial for number, dial in list(self._dials.items()) if not is_overdue(number)]
+        return {endpoint(*dealer.address) for dial in dials for dealer in dial.dealers if dealer.is_answering}
+
+    def connected(self) -> list[int]:
+        """The dials whose connection stands, so that an answer may still come."""
+        return [number for number, dial in self._dials.items() if any(each.is_connected for each in dial.dealers)]
 
     def open(self, dial: int, host: str, port: int) -> None:
         """Connect to the host, and send the request once connected."""
@@ -431,8 +449,10 @@ class Dials:
         if dial not in self._dials:
             return
         for event in dealer.monitor.events():
+            if event.event == zmq.EVENT_DISCONNECTED:
+                dealer.is_connected, dealer.is_broken = False, True
             if event.event == zmq.EVENT_CONNECTED:
-                dealer.is_answering = True
+                dealer.is_answering, dealer.is_connected = True, not dealer.is_broken
             elif event.is_handshake_failure:
                 dealer.has_spoken = True
                 failure = _failure_of(event)
@@ -516,7 +536,7 @@ class Introductions:
 
     def answering(self) -> set[str]:
         """The addresses at which somebody answers who was not introduced yet. Safe on any thread."""
-        return self._dials.answering()
+        return self._dials.answering(self._dialler.is_overdue)
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due, by this object's clock."""
@@ -524,7 +544,10 @@ class Introductions:
 
     def handle_timeout(self) -> None:
         self._review_held()
-        self._do(self._dialler.handle_timeout(self._clock()))
+        connected = self._dials.connected()
+        for dial in connected:
+            self._dialler.explain(dial, Failure.SILENT.value)
+        self._do(self._dialler.handle_timeout(self._clock(), connected))
 
     def _add_rulings_from(self, node_id: str) -> None:
         """Note that this node has all rulings that the other node has."""

@@ -5,7 +5,7 @@ The rules are in docs/spec/02-control-plane.md, section 3.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct, field
@@ -165,6 +165,9 @@ class AdmissionDelay:
 
 
 DIAL_TIMEOUT_S = 4.0  # connecting and the handshake may take 3 s each at worst; together they rarely take 10 ms
+SLOW_DIAL_TIMEOUTS = (
+    5  # a dial that is connected stays open for so many: a new one would be last in a busy node's queue
+)
 MAX_DIALS = 64  # open at once; others wait, so that a flood of addresses uses no more sockets
 MAX_SEEDS = 256
 NO_ANSWER = "no answer"
@@ -183,6 +186,7 @@ class _Target(Struct):
     dials: list[int] = field(default_factory=list)  # open ones
     is_waiting: bool = False  # until there are few enough open dials
     deadline: float = 0.0
+    timeouts: int = 0  # of the open dials
     retry_at: float | None = None
     failures: int = 0
     reason: str = NO_ANSWER
@@ -293,12 +297,17 @@ class Dialler:
                 self._retry_later(target)
         return self._end()
 
-    def handle_timeout(self, now: float) -> list[DialEffect]:
-        """End dials that took too long, and start due retries."""
+    def is_overdue(self, dial: int) -> bool:
+        """Whether this dial was reported as failed, and stays open for a late answer."""
+        target = self._of_dial.get(dial)
+        return target is not None and target.timeouts > 0
+
+    def handle_timeout(self, now: float, connected: Container[int] = ()) -> list[DialEffect]:
+        """End dials that took too long, and start due retries. The ``connected`` dials wait for a late answer."""
         self._begin(now)
         for target in list(self._targets.values()):
             if target.dials and target.deadline <= now:
-                self._fail(target)
+                self._time_out(target, any(dial in connected for dial in target.dials))
             elif target.retry_at is not None and target.retry_at <= now:
                 target.retry_at = None
                 target.is_waiting = True
@@ -324,7 +333,7 @@ class Dialler:
     def _open(self, target: _Target) -> None:
         target.is_waiting = False
         target.deadline = self._now + self._timeout_s
-        target.reason = NO_ANSWER
+        target.reason, target.timeouts = NO_ANSWER, 0
         for host, port in target.addresses:
             self._last_dial += 1
             target.dials.append(self._last_dial)
@@ -354,19 +363,29 @@ class Dialler:
         if not target.dials:
             self._fail(target)
 
+    def _time_out(self, target: _Target, is_connected: bool) -> None:
+        if not is_connected or target.timeouts + 1 >= SLOW_DIAL_TIMEOUTS:
+            self._fail(target)
+            return
+        if not target.timeouts:
+            self._report(target)
+        target.timeouts += 1
+        target.deadline = self._now + self._timeout_s
+
     def _fail(self, target: _Target) -> None:
         self._close(target)
         target.failures += 1
-        if isinstance(target.key, str):
-            del self._targets[target.key]
-            self._effects.append(DialFailed(target.key, target.reason))
-            return
-        if not target.is_persistent:
-            del self._targets[target.key]
-        else:
+        if target.is_persistent:
             self._retry_later(target)
-            if not target.has_answered:
-                self._effects.append(SeedUnanswered(*target.key, target.reason))
+        else:
+            del self._targets[target.key]
+        self._report(target)
+
+    def _report(self, target: _Target) -> None:
+        if isinstance(target.key, str):
+            self._effects.append(DialFailed(target.key, target.reason))
+        elif target.is_persistent and not target.has_answered:
+            self._effects.append(SeedUnanswered(*target.key, target.reason))
 
     def _retry_later(self, target: _Target) -> None:
         target.retry_at = self._now + self._redial.pause_s(target.failures, self._random)

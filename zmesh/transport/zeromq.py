@@ -83,10 +83,10 @@ def slow_handshakes(context: zmq.Context[zmq.Socket[bytes]], slowness: float) ->
     context.setsockopt(zmq.HANDSHAKE_IVL, round(HANDSHAKE_MS * min(slowness, MAX_SLOWNESS)))
 
 
-def limit_handshake(socket: zmq.Socket[bytes]) -> None:
-    """Limit the time of the socket's handshakes, unless it has its limit from ``slow_handshakes``."""
-    if zmq.HANDSHAKE_IVL not in socket.context.sockopts:
-        socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
+def limit_handshake(socket: zmq.Socket[bytes], *, is_control: bool = False) -> None:
+    """Limit the time of the socket's handshakes. ``slow_handshakes`` may have allowed more."""
+    slowed_ms = int(socket.context.sockopts.get(zmq.HANDSHAKE_IVL, 0))
+    socket.setsockopt(zmq.HANDSHAKE_IVL, max(slowed_ms, CONTROL_HANDSHAKE_MS if is_control else HANDSHAKE_MS))
 
 
 def client_socket(
@@ -679,6 +679,9 @@ BLOCK_STEP = 10
 FREE_PORTS = range(10_000, 32_000, BLOCK_STEP)
 CURVE_BYTES = 64  # CURVE's overhead for each frame counts towards MAXMSGSIZE
 HANDSHAKE_MS = 3000
+# At the introduction and control ports. A handshake has eight steps, and where many nodes start at once on one machine,
+# each waits for a processor.
+CONTROL_HANDSHAKE_MS = 12_000
 MAX_SLOWNESS = 1000  # libzmq takes the milliseconds as 32 bits
 BACKLOG = 1024
 
@@ -794,7 +797,7 @@ def _server_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, secret: b
     bound.setsockopt(zmq.RCVHWM, 0)
     bound.setsockopt(zmq.LINGER, 0)
     bound.setsockopt(zmq.BACKLOG, BACKLOG)
-    limit_handshake(bound)
+    limit_handshake(bound, is_control=domain in ZAP_DOMAINS[:2])
     if kind == zmq.ROUTER:
         bound.setsockopt(zmq.ROUTER_MANDATORY, 1)
     for option, value in KEEPALIVE.items():
