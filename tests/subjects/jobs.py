@@ -94,15 +94,15 @@ class JobsProcess(Leaver):
                 raise zmesh.UsageError("bad luck")
             return next(self._book.numbers)
 
-        async def noted(number: int, step: Awaitable[int]) -> int:
-            result = await step
+        async def noted(number: int) -> int:
+            result = await (context.step(draw, number) if number < STEPS - 1 else context.input("Which?", int))
             self._book.returns(self.host, (job_id, number), scope.run.revision, result)
             return result
 
-        first = await noted(0, context.step(draw, 0))
-        others = await asyncio.gather(*(noted(number, context.step(draw, number)) for number in (1, 2)))
+        first = await noted(0)
+        others = await asyncio.gather(noted(1), noted(2))
         await context.sleep(PAUSE_S)
-        return [first, *others, await noted(3, context.step(draw, 3)), await noted(4, context.input("Which?", int))]
+        return [first, *others, await noted(3), await noted(4)]
 
     async def _spawn(self) -> None:
         while not self._book.is_calm:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
-
-import msgspec
 
 from zmesh.core.strong import KeyValue
 from zmesh.errors import NetworkError
@@ -18,6 +15,8 @@ from zmesh.functions.jobs.records import STATE_BY_MARK, JobCounts, JobState, Job
 from zmesh.messaging.requests import without_deadline
 
 IDLE_S: Final = 150.0  # longer than Prometheus waits between two readings
+FEW: Final = 4  # a list of fewer than this share of the jobs is sorted, and not searched for
+SLICE: Final = 5000  # jobs that are filed without a turn of the loop
 LAG_S: Final = 1.0  # for a change that this node knows of to arrive here too
 
 
@@ -25,7 +24,7 @@ class Board:
     def __init__(self, ledger: Ledger) -> None:
         self._ledger, self._tasks = ledger, ledger.runtime.tasks
         self._jobs: dict[str, KeyValue] = {}  # the oldest first
-        self._counts: Counter[bytes] = Counter()  # by the first byte of the status
+        self._index: dict[bytes | str, dict[str, None]] = {}  # keys, by the first byte of their value and by owner
         self._revision = -1  # up to which it has all changes; -1 while it has none
         self._changed = asyncio.Event()
         self._is_used = False
@@ -33,10 +32,10 @@ class Board:
 
     async def counts(self) -> JobCounts:
         workers = await self._refresh()
-        numbers = {state.value: self._counts[mark] for mark, state in STATE_BY_MARK.items()}
+        numbers = {state.value: len(self._index.get(mark, ())) for mark, state in STATE_BY_MARK.items()}
         if not workers:
             numbers["queued"], numbers["running"] = numbers["queued"] + numbers["running"], 0
-        queued = self._statuses(iter(self._jobs.values()), JobState.QUEUED, None)
+        queued = self._statuses(self._jobs.values(), JobState.QUEUED, None)
         oldest = next(queued, None) if numbers["queued"] else None
         return JobCounts(
             function=self._ledger.function,
@@ -49,16 +48,22 @@ class Board:
     async def newest(self, state: JobState | None, owner: str | None, before: float) -> Iterator[JobStatus]:
         """Read the result before the next ``await``."""
         await self._refresh()
-        earlier = (each for each in reversed(self._jobs.values()) if each.create_revision < before)
-        return self._statuses(earlier, state, owner)
+        marks = self._marks_of(state)
+        some = [self._index.get(owner, {})] if owner else [self._index.get(mark, {}) for mark in marks]
+        items: Iterable[KeyValue] = reversed(self._jobs.values())
+        if sum(map(len, some)) * FEW < len(self._jobs):
+            items = sorted((self._jobs[key] for keys in some for key in keys), key=lambda each: -each.create_revision)
+        return self._statuses((each for each in items if each.create_revision < before), state, owner)
 
-    def _statuses(self, items: Iterator[KeyValue], state: JobState | None, owner: str | None) -> Iterator[JobStatus]:
-        """Most of those that do not match are not decoded."""
+    def _marks_of(self, state: JobState | None) -> tuple[bytes, ...]:
         states = (state, JobState.RUNNING) if state is JobState.QUEUED and self._ledger.obstacle else (state,)
-        marks = tuple(mark for mark, each in STATE_BY_MARK.items() if state is None or each in states)
-        needle = msgspec.msgpack.encode(owner) if owner else b""
+        return tuple(mark for mark, each in STATE_BY_MARK.items() if state is None or each in states)
+
+    def _statuses(self, items: Iterable[KeyValue], state: JobState | None, owner: str | None) -> Iterator[JobStatus]:
+        """Most of those that do not match are not decoded."""
+        marks, owned = self._marks_of(state), self._index.get(owner, {}) if owner else self._jobs
         for each in items:
-            if each.value.startswith(marks) and needle in each.value and (record := read_record(each.value)):
+            if each.value.startswith(marks) and each.key in owned and (record := read_record(each.value)):
                 status = self._ledger.status_of(record, each)
                 if state in (None, status.state) and owner in (None, status.owner):
                     yield status
@@ -90,28 +95,43 @@ class Board:
                 with suppress(NetworkError):  # the next reader gets it from the store
                     watching.result()
         finally:
-            self._keeping, self._jobs, self._counts, self._revision = None, {}, Counter(), -1
+            self._keeping, self._jobs, self._index, self._revision = None, {}, {}, -1
             watching.cancel()
             await asyncio.gather(watching, return_exceptions=True)
 
     async def _load(self) -> None:
         items, revision = await self._ledger.store.items(self._ledger.keys.status, self._ledger.timeout_s)
         items.sort(key=lambda each: each.create_revision)
-        self._jobs = {each.key: each for each in items}
-        self._counts, self._revision = Counter(each.value[:1] for each in items), revision
+        self._jobs, self._index, self._revision = {}, {}, -1
+        for first in range(0, len(items), SLICE):
+            for each in items[first : first + SLICE]:
+                self._file(each)
+            await asyncio.sleep(0)
+        self._revision = revision
         self._changed.set()
 
     def _take(self, news: Sequence[KeyValue]) -> None:
         for each in news:
             known = self._jobs.get(each.key)
-            if each.mod_revision <= self._revision and (known is None or known.mod_revision >= each.mod_revision):
-                continue
-            if known is not None:
-                self._counts[known.value[:1]] -= 1
-            if each.version:
-                self._jobs[each.key] = each
-                self._counts[each.value[:1]] += 1
-            elif known is not None:
-                del self._jobs[each.key]
+            if known is None or known.mod_revision < each.mod_revision:
+                self._file(each)
         self._revision = max(self._revision, news[-1].mod_revision)
         self._changed.set()
+
+    def _file(self, item: KeyValue) -> None:
+        if (known := self._jobs.get(item.key)) is not None:
+            for heading in _headings(known):
+                del self._index[heading][item.key]
+                if not self._index[heading]:
+                    del self._index[heading]
+        if not item.version:
+            self._jobs.pop(item.key, None)
+            return
+        self._jobs[item.key] = item
+        for heading in _headings(item):
+            self._index.setdefault(heading, {})[item.key] = None
+
+
+def _headings(item: KeyValue) -> tuple[bytes | str, ...]:
+    record = read_record(item.value) if b"owner" in item.value else None
+    return (item.value[:1], record.owner) if record is not None and record.owner else (item.value[:1],)

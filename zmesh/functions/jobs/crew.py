@@ -22,6 +22,7 @@ from zmesh.process.tasks import Tasks
 logger = logging.getLogger("zmesh.jobs")
 STEP_S: Final = 3.0  # for running steps to be recorded, before a job that is handed over is cancelled
 CANCELLED_S: Final = 1.0  # for cancelled jobs to clean up, before their node leaves
+CANCELLED_WAITS: Final = 10  # parts of that time: cancelling thousands of jobs takes a few long turns of the loop
 
 
 class Crew:
@@ -140,5 +141,7 @@ class Crew:
             for worker in leaving:
                 worker.close()
             closing = Tasks(self._runtime.incidents).spawn(self._tasks.close())
-        if not (await asyncio.wait([closing], timeout=self._runtime.patient(CANCELLED_S)))[0]:
+        for _ in range(CANCELLED_WAITS):
+            await asyncio.wait([closing], timeout=self._runtime.patient(CANCELLED_S) / CANCELLED_WAITS)
+        if not closing.done():
             logger.warning("this node leaves although a job ignores its cancellation: it records nothing any more")

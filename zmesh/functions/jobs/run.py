@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
@@ -58,13 +57,13 @@ class Scope:
 
     def __init__(self, run: Run, key: str) -> None:
         self.run, self.key = run, key
-        self.seen: Counter[bytes] = Counter()
+        self.seen: dict[bytes, int] = {}
         self.blocked = 0  # the steps and waits that are open in it
 
     def next_key(self, identity: bytes) -> str:
         """A name for this occurrence of something, which is the same at each start of the job."""
         digest = hashlib.blake2b(identity, digest_size=16, key=self.key.encode()[-64:]).digest()
-        self.seen[digest] += 1
+        self.seen[digest] = self.seen.get(digest, 0) + 1
         return hashlib.blake2b(b"%s%d" % (digest, self.seen[digest]), digest_size=16).hexdigest()
 
 
@@ -123,6 +122,15 @@ class Run(Call):
     @property
     def caller(self) -> str:
         return self._caller
+
+    @property
+    def has_threads(self) -> bool:
+        return self._busy_threads > 0
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether it only waits, and the store knows that."""
+        return self._stored.is_parked and not (self._active or self._telling.locked() or self.is_stopped)
 
     # -- from start to end ---------------------------------------------------------------------------------------------
 

@@ -83,7 +83,12 @@ class Worker:
         for job_id, task in self._taken.items():
             if job_id not in self._runs:
                 task.cancel()  # if its claim arrives, the job is free again when the lease has ended
-        runs = [run.hand_over(patience_s, waits_for_threads=waits_for_threads) for run in self._runs.values()]
+        if not (waits_for_threads and any(run.has_threads for run in self._runs.values())):
+            for run in self._runs.values():
+                if run.is_parked:  # the end of the lease frees it soon, without a write for each
+                    run.lose()
+        open_runs = [run for run in self._runs.values() if not run.is_settled]
+        runs = [run.hand_over(patience_s, waits_for_threads=waits_for_threads) for run in open_runs]
         await asyncio.gather(*runs, return_exceptions=True)
         if ending := [self._taken[job_id] for job_id, run in self._runs.items() if not run.is_settled]:
             await asyncio.wait(ending)
