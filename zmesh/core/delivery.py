@@ -252,7 +252,14 @@ class SendSession:
         if limit > self.limit:
             self.limit = limit
         if ack > self.acked:
-            self._advance(now, ack)
+            held = self.held
+            while held and (end := held[0].first + held[0].count) <= ack:
+                self.acked = end
+                held.popleft()
+            if self.acked != ack:
+                raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, inside the frame that ends at {end}")
+            self._probe_wait_s = PROBE_WAIT.first_s
+            self._probe_at = now + PROBE_WAIT.first_s if held else None
         if not rewind:
             return _NOTHING
         if ack == 1 and self.acked > 1:
@@ -281,17 +288,6 @@ class SendSession:
 
     def next_deadline(self) -> float | None:
         return self._probe_at
-
-    def _advance(self, now: float, ack: int) -> None:
-        held = self.held
-        while held and held[0].first < ack:
-            end = held[0].first + held[0].count
-            if end > ack:
-                raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, inside the frame that ends at {end}")
-            self.acked = end
-            held.popleft()
-        self._probe_wait_s = PROBE_WAIT.first_s
-        self._probe_at = now + PROBE_WAIT.first_s if held else None
 
 
 # Matching frames to sessions. Either side may have begun a new session without the other side knowing it yet.

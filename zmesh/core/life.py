@@ -34,20 +34,20 @@ class PriorityQueue(Generic[T]):
     least recently.
     """
 
-    __slots__ = ("_lanes", "_last", "_length", "_served", "_turn")
+    __slots__ = ("_lanes", "_last", "_served", "_turn", "length")
 
     def __init__(self) -> None:
         self._lanes: tuple[deque[T], ...] = tuple(deque[T]() for _ in range(PRIORITIES))
-        self._length = 0
+        self.length = 0  # hot paths read it, because ``bool`` and ``len`` would call a method
         self._last = 0  # the only priority with items when ``choose`` last looked
         self._turn = 0
         self._served = [0] * PRIORITIES  # by priority: the turn in which it was last served as a lower one
 
     def __len__(self) -> int:
-        return self._length
+        return self.length
 
     def __bool__(self) -> bool:
-        return self._length > 0
+        return self.length > 0
 
     def __iter__(self) -> Iterator[T]:
         """All items, higher priorities first, each in order."""
@@ -57,16 +57,16 @@ class PriorityQueue(Generic[T]):
     def put(self, priority: int, item: T) -> None:
         """Add an item behind those of its priority."""
         self._lanes[priority].append(item)
-        self._length += 1
+        self.length += 1
 
     def put_back(self, priority: int, item: T) -> None:
         """Return an item that was taken, as the first of its priority."""
         self._lanes[priority].appendleft(item)
-        self._length += 1
+        self.length += 1
 
     def choose(self) -> int:
         """The priority whose turn it is now. Raises ``IndexError`` if the queue is empty."""
-        if len(self._lanes[self._last]) == self._length:
+        if len(self._lanes[self._last]) == self.length:
             return self._last  # the usual case: all items have one priority
         waiting = [priority for priority, lane in enumerate(self._lanes) if lane]
         if len(waiting) == 1:
@@ -91,7 +91,7 @@ class PriorityQueue(Generic[T]):
     def take_from(self, priority: int) -> T:
         """Take the first item of a priority. Raises ``IndexError``."""
         item = self._lanes[priority].popleft()
-        self._length -= 1
+        self.length -= 1
         return item
 
     def take(self) -> T:
@@ -101,7 +101,7 @@ class PriorityQueue(Generic[T]):
     def discard(self, priority: int, item: T) -> None:
         """Remove an item of a priority, wherever it stands. Raises ``ValueError`` if it is not there."""
         self._lanes[priority].remove(item)
-        self._length -= 1
+        self.length -= 1
 
     def lowest_first(self, *, newest: bool) -> Iterator[T]:
         """All items, lower priorities first, each from its newest or its oldest."""
@@ -113,7 +113,7 @@ class PriorityQueue(Generic[T]):
         items = list(self)
         for lane in self._lanes:
             lane.clear()
-        self._length = 0
+        self.length = 0
         return items
 
 
@@ -139,7 +139,7 @@ class TicketQueue(PriorityQueue[W]):
         if lane and lane[-1].ticket > item.ticket:
             place = bisect_right(lane, item.ticket, key=lambda other: other.ticket)
         lane.insert(place, item)
-        self._length += 1
+        self.length += 1
 
 
 # The loss ledger: which messages were not delivered or not handled, why and when. It is bounded; its counts are

@@ -216,7 +216,9 @@ class Link(Outbox):
             first = sending.next_record
             sending.commit(now, count, size, parts)
         if is_sent and first == self.sent_below:
-            self._left(first + count)
+            self.sent_below = first + count  # ``_left`` written out
+            if self._leaving.waiting:
+                self._leaving.acknowledge(first + count)
         statistics = self._runtime.statistics
         statistics.messages_sent += count
         statistics.frames_sent += 1
@@ -477,7 +479,8 @@ class Link(Outbox):
         if self.closed is None:
             now = self._clock()
             self._receive_ack(now, ack, limit, False)
-            if not self.settle(now):
+            is_due = self.inbound.state.ack_at is not None  # not if the next request has left meanwhile
+            if is_due and not self.settle(now):
                 self._table.settle_later(self)
 
     def _receive_contents(

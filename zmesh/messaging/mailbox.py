@@ -107,12 +107,13 @@ class Mailbox:
         self._is_start_due = False  # of the backlog, in the next turn of the loop
         self._current: Batch | None = None  # the batch whose handlers are being started
         self._readers: deque[asyncio.Future[None]] = deque()
-        self._answers = ResponseSender(agent_id, lambda: self._waiting + self.backlog.load, most_bytes)
+        self._answers = ResponseSender(agent_id, self._load, most_bytes)
         self.failures = AgentFailures(clock, losses.wall_ms)
         self._failures = FailureReporter(
             agent_id, self._answers, statistics, losses, tracing, self.failures, is_resumable=is_resumable(handler)
         )
-        self.backlog: Backlog = Backlog(agent_id, terms, self._failures)
+        self._batches: PriorityQueue[Batch] = PriorityQueue()  # only the backlog changes it
+        self.backlog: Backlog = Backlog(agent_id, terms, self._failures, self._batches)
         self._readings = ReadMessages(self.reply, self._answers.failure)
         self._unanswered = UnansweredRequests()
         self._always_awaitable = is_coroutine_function(handler)
@@ -144,6 +145,9 @@ class Mailbox:
         if callback is not None:
             callback()
 
+    def _load(self) -> int:
+        return self._waiting + self.backlog.load if self._batches.length else self._waiting
+
     def place_of(self, origin: Origin, number: int) -> str:
         """Where in this mailbox a message is, in words; empty for a message that is not here or was handled."""
         if (work := self._handlers.find(origin, number)) is not None and work.message.to_agent == self.agent_id:
@@ -162,12 +166,12 @@ class Mailbox:
             self._alarms.stir()
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
-        if self._handler is None or self.backlog or self._is_busy:
+        if self._handler is None or self._batches.length or self._is_busy:
             in_hand = self.backlog.put(batch)
             self._wake_reader()
         else:
             count, in_hand = batch.left, self._start(batch)
-            if self.backlog:
+            if self._batches.length:
                 self.backlog.apply_limit(batch)
             elif self.backlog.held:
                 self.backlog.passed(batch, count)
@@ -234,7 +238,7 @@ class Mailbox:
             self.backlog.return_credit(batch, 1)
         if self._is_busy:
             self._is_busy = self._has_enough(batch)
-        if not self._is_start_due and self.backlog:
+        if self._batches.length and not self._is_start_due:
             self._is_start_due = True
             self._starter.call_soon(self._start_backlog)
         if self._on_turn is not None:
@@ -656,18 +660,20 @@ FREE: Final = NoCredit()  # nobody waits for an agent that would rather lose mes
 class Backlog:
     """Messages that wait in one mailbox, by priority. Its limit ignores durable ones, which the journal limits."""
 
-    def __init__(self, agent_id: int, terms: MailboxLimits, failures: FailureReporter) -> None:
+    def __init__(
+        self, agent_id: int, terms: MailboxLimits, failures: FailureReporter, queue: PriorityQueue[Batch]
+    ) -> None:
         self._agent_id = agent_id
         self._overflow = terms.overflow
         self._parked_bytes = terms.parked_bytes
         self._failures = failures
-        self._queue: PriorityQueue[Batch] = PriorityQueue()
+        self._queue = queue
         self._pressure: MailboxPressure[Outbox] = MailboxPressure(terms.limit, terms.limit_bytes)
         self._limit, self._limit_bytes = terms.limit, terms.limit_bytes
         self.held = self._pressure.held  # sources that must wait
 
     def __bool__(self) -> bool:
-        return bool(self._queue)
+        return self._queue.length > 0
 
     def __len__(self) -> int:
         return len(self._queue)

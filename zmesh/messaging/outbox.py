@@ -96,7 +96,7 @@ class SendQueue(ABC):
             pending = self._base - self.budget
             self._base = room if room < self.frame_bytes else self.frame_bytes
             self.budget = self._base - pending
-            if self._waiters:
+            if self._waiters.length:
                 self.wake_waiters(room - pending)
 
     async def wait_for_room(self, size: int, priority: int = NORMAL, mailbox: int | None = None) -> None:

@@ -232,8 +232,11 @@ class TlsStream:
             sent = self._socket.send(encrypted)
         except BlockingIOError:
             sent = 0
-        self._unsent = memoryview(encrypted)[sent:] if sent < len(encrypted) else _NOTHING
-        if self._unsent and not self._awaits_room:
+        if sent == len(encrypted):
+            self._unsent = _NOTHING
+            return
+        self._unsent = memoryview(encrypted)[sent:]
+        if not self._awaits_room:
             self._awaits_room = True
             self._loop.add_writer(self.descriptor, self._has_room)
 

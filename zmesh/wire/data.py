@@ -319,9 +319,9 @@ def _check_header(frame: ReceivedFrame) -> None:
         raise ProtocolViolation("malformed_frame", f"unknown flags {frame.flags:#x}")
     if bool(frame.runs) == bool(frame.flags & FLAG_PROBE or not frame.first):
         raise ProtocolViolation("malformed_frame", "records without a number, or a number without records")
-    if frame.bundle is not None:
+    if frame.bundle or (frame.runs and frame.bundle is not None):
         places = [payload for run in frame.runs for payload in run.payloads][: len(frame.bundle)]
-        if len(places) < len(frame.bundle) or any(places) or (frame.runs and not places):
+        if len(places) < len(frame.bundle) or any(places) or not places:
             raise ProtocolViolation("malformed_frame", "a bundle that does not match the records of its frame")
 
 
