@@ -46,7 +46,7 @@ logger = logging.getLogger("zmesh.audit")
 NOT_NOTED: Final = {
     *("agents", "audit export", "audit follow", "audit search", "audit verify", "authority list", "bench"),
     *("completion", "dead-letters list", "doctor", "events", "listen", "losses", "mcp", "members", "ping"),
-    *("policy diff", "policy history"),
+    *("jobs list", "jobs result", "jobs show", "policy diff", "policy history"),
     *("policy check", "policy explain", "policy show", "publish", "raft status", "ready", "report", "request"),
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "machines", "tokens", "top", "why"),
@@ -59,6 +59,7 @@ SHOWN: Final = (
     "letters",
     "name",
     "machine",
+    "job_id",
 )  # without secrets; all switches are shown too
 SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
 

@@ -24,6 +24,7 @@ import zmesh.tools.dead_letters
 import zmesh.tools.doctor
 import zmesh.tools.functions
 import zmesh.tools.invitations
+import zmesh.tools.jobs
 import zmesh.tools.machines
 import zmesh.tools.members
 import zmesh.tools.messages
@@ -72,7 +73,7 @@ Each setting can be given by its flag, by an environment variable, or by a key i
 stand in brackets. A flag overrides the variable, and the variable overrides the file.
 
 exit codes: 0 done; 1 failed, for example because no answer came in time; 2 wrong usage, configuration or key
-directory; 3 refused by the mesh; 4 no node answered, or no such agent or key; 5 done, but not everywhere or
+directory; 3 refused by the mesh; 4 no node answered, or no such agent, key or job; 5 done, but not everywhere or
 not completely; 130 interrupted."""
 
 

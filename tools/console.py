@@ -25,7 +25,15 @@ from typing import NoReturn, TextIO
 
 import msgspec
 
-from zmesh.errors import ConfigurationError, InvitationError, NetworkError, Refused, UnknownAgent, UsageError
+from zmesh.errors import (
+    ConfigurationError,
+    InvitationError,
+    NetworkError,
+    Refused,
+    UnknownAgent,
+    UnknownJob,
+    UsageError,
+)
 from zmesh.model import clean, now_ms
 
 
@@ -233,6 +241,7 @@ _CODES: tuple[tuple[type[NetworkError], ExitCode], ...] = (
     (InvitationError, ExitCode.REFUSED),
     (Refused, ExitCode.REFUSED),
     (UnknownAgent, ExitCode.NOBODY),
+    (UnknownJob, ExitCode.NOBODY),
     (NoSuchKey, ExitCode.NOBODY),
     (NoSuchMessage, ExitCode.NOBODY),
     (UsageError, ExitCode.USAGE),

@@ -117,7 +117,8 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         *local_findings(str(network.config.home)),
     ):
         yield finding
-    for finding in await problems(network, is_store_absent=store.advice == WITHOUT_STORE):
+    is_absent = store.advice == WITHOUT_STORE
+    for finding in (*await problems(network, is_store_absent=is_absent), *(() if is_absent else await jobs(network))):
         yield finding
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
     for incident in latest_incidents(network.past_incidents(), wanted):
@@ -298,6 +299,24 @@ async def strong_store(network: AgentNetwork) -> Finding:
         advice = f"start {', '.join(gone)} again; if that is not intended, type 'zmesh raft remove {gone[0]}'"
         return Finding(False, f"{text}, of which {', '.join(gone)} cannot be reached", advice)
     return Finding(True, text)
+
+
+async def jobs(network: AgentNetwork) -> list[Finding]:
+    """Name the functions whose jobs no worker can take. A mesh without jobs gets no finding."""
+    try:
+        counts = await network.jobs.counts()
+    except NetworkError as error:
+        return [Finding(None, f"the jobs were not checked: {error}")]
+    waiting = [(each, each.queued + each.running + each.asking) for each in counts]
+    stuck = [
+        Finding(
+            False, f"no worker can take the {count:,} open job{'s' * (count > 1)} of {each.function}", each.obstacle
+        )
+        for each, count in waiting
+        if count and each.obstacle
+    ]
+    total = sum(count for _, count in waiting)
+    return stuck or [Finding(True, f"open jobs: {total:,}, and none lacks a worker")][: bool(counts)]
 
 
 def ways(network: AgentNetwork) -> list[Finding]:

@@ -12,10 +12,11 @@ import msgspec
 
 import zmesh.security
 from zmesh.errors import HandlerFailed, InvalidArguments, PeerError, RequestTimeout, UnknownAgent, UsageError
+from zmesh.gateway.jobs import OutsiderJobs
 from zmesh.model import Capability, Choice
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
-from zmesh.tools.options import Argument, Reports, network_command, seconds
+from zmesh.tools.options import SWITCH, Argument, Reports, network_command, seconds
 from zmesh.tools.typed_words import Assignment, Schema, alternatives, arguments_of, is_bytes, parse_assignment
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
     await context.until_settled()
     found = await context.network.functions()
     for info in found:
-        about = [f"on {_nodes(info)}", *info.description.splitlines()[:1]]
+        about = [f"{'durable, ' * info.durable}on {_nodes(info)}", *info.description.splitlines()[:1]]
         yield Report("function", [signature_of(info), f"    {': '.join(about)}"], _fields(info))
     if not found:
         yield Report("", ["no node serves a function: start one with 'zmesh-node --agent MODULE'"], beside_output=True)
@@ -64,6 +65,8 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
         "SECONDS",
         seconds,
     ),
+    Argument("--spawn", "start a job of a durable function instead, and print its id", options=SWITCH),
+    Argument("--id", "start a job with this id, unless there is one already", "ID", options={"dest": "job_id"}),
     files=lambda arguments: [each.text for each in arguments["assignments"] if each.is_file],
     listed_as="results",
 )
@@ -73,7 +76,14 @@ async def call(
     assignments: Sequence[Assignment],
     files: Mapping[str, bytes],
     idle_timeout: float | None = None,
+    *,
+    spawn: bool = False,
+    job_id: str | None = None,
 ) -> Reports:
+    if spawn or job_id is not None:
+        async for report in _spawn(context, name, assignments, files, job_id):
+            yield report
+        return
     info = await _described(context, name)
     if info.stream and not context.is_shell:
         raise UsageError(f"{name} is a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
@@ -86,17 +96,34 @@ async def call(
         async with context.agent() as agent:
             if not info.stream:
                 answer = await agent.request(to, payload, on_progress=context.show_progress, **limit)
-                yield _result("result", info, answer.payload)
+                yield result_report("result", info.result, answer.payload)
                 return
             async with agent.stream(to, payload, on_progress=context.show_progress, **limit) as items:
                 async for item in items:
-                    yield _result("item", info, item)
+                    yield result_report("item", info.result, item)
     except RequestTimeout as error:
         raise RequestTimeout(f"{error} ('zmesh call --timeout SECONDS' can wait longer)") from None
     except HandlerFailed as error:
         if error.error_type == "InvalidArguments":
             raise InvalidArguments(error.error_text) from None
         raise PeerError(f"{name} raised {error.error_type}: {error.error_text}".removesuffix(": ")) from None
+
+
+async def _spawn(
+    context: CommandContext,
+    name: str,
+    assignments: Sequence[Assignment],
+    files: Mapping[str, bytes],
+    job_id: str | None,
+) -> Reports:
+    """Only the id goes to standard output, for scripts."""
+    info = await _described(context, name)
+    arguments = msgspec.json.encode(arguments_of(name, info.arguments, assignments, files))
+    job = await OutsiderJobs(context.rights).spawn(name, arguments, job_id=job_id)
+    state = job.found.state.value
+    yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
+    if not job.is_new:
+        yield Report("", [f"a job with this id was started before, and is {state}"], beside_output=True)
 
 
 async def _described(context: CommandContext, name: str) -> FunctionInfo:
@@ -117,7 +144,7 @@ async def _described(context: CommandContext, name: str) -> FunctionInfo:
     raise unknown_function(name, [info.name for info in await context.network.functions()])
 
 
-def _result(event: str, info: FunctionInfo, payload: bytes) -> Report:
+def result_report(event: str, schema: Schema, payload: bytes) -> Report:
     """A text is printed as it is, bytes as they are, and all else as JSON."""
     try:
         value = msgspec.json.decode(payload)
@@ -127,13 +154,13 @@ def _result(event: str, info: FunctionInfo, payload: bytes) -> Report:
     data = payload.rstrip(b"\n") + b"\n"
     if isinstance(value, str):
         data = value.encode() + (b"" if value.endswith("\n") else b"\n")
-        if any(map(is_bytes, alternatives(info.result))):
+        if any(map(is_bytes, alternatives(schema))):
             with contextlib.suppress(ValueError):
                 data = base64.b64decode(value, validate=True)
     lines = (
         data.decode(errors="backslashreplace").splitlines() if len(data) < PROMPT_BYTES else [f"{len(data):,} bytes"]
     )
-    if value is None and info.result.get("type") == "null":
+    if value is None and schema.get("type") == "null":
         return Report(event, fields={event: None})
     return Report(event, lines, {event: value}, data=data)
 
@@ -156,17 +183,17 @@ def _nodes(info: FunctionInfo) -> str:
 def signature_of(info: FunctionInfo) -> str:
     """The signature as Python would write it."""
     parameters = ", ".join(_parameter(name, info.arguments) for name in info.arguments.get("properties", ()))
-    result = _type_name(info.result)
+    result = type_name(info.result)
     return f"{info.name}({parameters}) -> {f'Iterator[{result}]' if info.stream else result}"
 
 
 def _parameter(name: str, holder: Schema) -> str:
     schema = holder["properties"][name]
     default = f" = {schema['default']!r:.60}" if "default" in schema else " = ..."
-    return f"{name}: {_type_name(schema)}{'' if name in holder.get('required', ()) else default}"
+    return f"{name}: {type_name(schema)}{'' if name in holder.get('required', ()) else default}"
 
 
-def _type_name(schema: Any) -> str:
+def type_name(schema: Any) -> str:
     return " | ".join(map(_member_name, alternatives(schema))) if isinstance(schema, Mapping) else "Any"
 
 
@@ -177,12 +204,12 @@ def _member_name(schema: Schema) -> str:
     if "properties" in schema:
         return str(schema.get("title", "dict"))
     if kind == "array" and "prefixItems" in schema:
-        return f"tuple[{', '.join(map(_type_name, schema['prefixItems']))}]"
+        return f"tuple[{', '.join(map(type_name, schema['prefixItems']))}]"
     if kind == "array":
-        return f"list[{_type_name(schema['items'])}]" if schema.get("items") else str(schema.get("format", "list"))
+        return f"list[{type_name(schema['items'])}]" if schema.get("items") else str(schema.get("format", "list"))
     if kind == "object":
         values = schema.get("additionalProperties")
-        return f"dict[str, {_type_name(values)}]" if values else str(schema.get("title", "dict"))
+        return f"dict[str, {type_name(values)}]" if values else str(schema.get("title", "dict"))
     return "bytes" if is_bytes(schema) else str(schema.get("format", _TYPE_NAMES.get(str(kind), "Any")))
 
 
@@ -190,7 +217,7 @@ def _description(info: FunctionInfo) -> Iterator[str]:
     yield signature_of(info)
     if info.description:
         yield from ["", *info.description.splitlines()]
-    for title, lines in (("arguments", _members(info.arguments, 1)), ("result", _members(info.result, 1))):
+    for title, lines in (("arguments", members_of(info.arguments, 1)), ("result", members_of(info.result, 1))):
         if found := list(lines):
             yield from ["", f"{title}:", *found]
     yield ""
@@ -199,18 +226,20 @@ def _description(info: FunctionInfo) -> Iterator[str]:
     yield f"served on {_nodes(info)}"
     words = [f"{name}=..." for name in info.arguments.get("required", ())]
     yield f"call it with: {' '.join(['zmesh call', info.name, *words])}"
+    if info.durable:
+        yield f"it is durable; start a job with: {' '.join(['zmesh call --spawn', info.name, *words])}"
 
 
-def _members(schema: Any, level: int) -> Iterator[str]:
+def members_of(schema: Any, level: int) -> Iterator[str]:
     """A line for each field of the classes in a schema."""
     for each in alternatives(schema) if isinstance(schema, Mapping) and level <= SHOWN_LEVELS else ():
-        yield from _members(each.get("items"), level)
+        yield from members_of(each.get("items"), level)
         for name, field in each.get("properties", {}).items():
             limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
             samples = [f"such as {one!s:.60}" for part in alternatives(field) for one in part.get("examples", ())]
             notes = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
             yield "  " * level + _parameter(name, each) + (f"  # {notes}" if notes else "")
-            yield from _members(field, level + 1)
+            yield from members_of(field, level + 1)
 
 
 _LIMITS: Final = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "pattern")

@@ -31,6 +31,7 @@ from zmesh.tools.door_server import open_door
 from zmesh.tools.offers import Offer, echo_offer, load_offers, offered, start_offer
 from zmesh.tools.options import (
     COMMANDS,
+    DEFAULTS,
     GROUPS,
     Argument,
     Command,
@@ -524,7 +525,7 @@ def _parse_quoted(command: Command, rest: str) -> dict[str, Any]:
 
 def _parse_as_in_a_shell(group: str, rest: str) -> tuple[Command, dict[str, Any]]:
     """Parse the words after a group's name as a shell command would, with options and quotes."""
-    if not rest:
+    if not rest and group not in DEFAULTS:
         raise UsageError(f"usage: {group} COMMAND ({GROUPS[group]})")
     words = _quoted_words(rest)
     parser = Parser(prog=group, add_help=False)

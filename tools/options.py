@@ -173,6 +173,9 @@ class Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Parse the arguments. An unknown one is an error with a suggestion."""
+        if (default := DEFAULTS.get(self.prog.removeprefix("zmesh "))) is not None:
+            first = args[0] if args else "-"
+            args = [default, *args] if first.startswith("-") and first not in ("-h", "--help") else args
         self._words = list(args or ())
         if self._subparsers is not None and args and args[0][:1] == "-":  # else the command would seem missing
             self._check_known(args[0])
@@ -429,7 +432,7 @@ SWITCH = {"action": "store_true"}
 COMMANDS: dict[str, Command] = {}  # filled by the modules that have commands, in the order of their import
 # The first words of all commands, by task. Help and documentation list them in this order.
 TOPICS = {
-    "everyday": ("functions", "call", "members", "agents", "invite", "doctor"),
+    "everyday": ("functions", "call", "jobs", "members", "agents", "invite", "doctor"),
     "messages": (
         "send",
         "request",
@@ -462,6 +465,7 @@ TOPICS = {
     "other": ("mcp", "completion", "help", "quit"),
 }
 GROUPS = {
+    "jobs": "list, inspect, answer, cancel and retry jobs",
     "dead-letters": "list, replay or purge durable messages that a node's handlers could not process",
     "state": "read, write and watch what agents share",
     "audit": "say who did what, and check that nobody has changed that record",
@@ -469,6 +473,7 @@ GROUPS = {
     "authority": "manage who may let machines in and take them out: list them, give a share, take it back, restore it",
     "raft": "look after the nodes that hold the strong store",
 }
+DEFAULTS = {"jobs": "list"}  # the command that a group's name means alone
 
 Run = TypeVar("Run", bound=Callable[..., Reports])
 OnDisk = TypeVar("OnDisk", bound=Callable[..., Iterable[Report] | None])

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
-from collections.abc import Iterator
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any, Final
 
 import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Page, sync_playwright
+
+from tests.gateway.gateways import gateway, new_token
+from zmesh import AgentNetwork
 
 FLAGS: Final = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),
@@ -51,3 +58,28 @@ def opened(browser: Browser, **settings: Any) -> Iterator[Page]:
     finally:
         context.close()
     assert errors == [], f"the page has errors: {errors}"
+
+
+@contextmanager
+def page_of_node(home: Path, prepare: Callable[[AgentNetwork], Awaitable[None]]) -> Iterator[Page]:
+    """The live page of a node that runs in a thread, at the width of a phone."""
+    link, ended = Future(), Future()
+
+    async def serve():
+        # A pool that grows during a test would look like a thread that the test has left open.
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await asyncio.to_thread(int)
+        async with gateway(home) as (network, client), client.get("/health") as health:
+            await prepare(network)
+            link.set_result(f"{health.url.with_path('/')}#{new_token(network)}")
+            await asyncio.wrap_future(ended)
+
+    node = threading.Thread(target=lambda: asyncio.run(serve()))
+    node.start()
+    try:
+        with chromium() as browser, opened(browser, viewport={"width": 360, "height": 740}) as window:
+            window.goto(link.result(PATIENCE_MS / 1000))
+            yield window
+    finally:
+        ended.set_result(None)
+        node.join()

@@ -11,6 +11,7 @@ from contextlib import aclosing
 import pytest
 
 from tests.gateway.clients import Client
+from tests.gateway.office import report as durable
 from tests.gateway.simulated import at_desk
 from tests.gateway.test_mcp import call_of, told
 from zmesh import Capability, NetworkError
@@ -24,7 +25,7 @@ from zmesh.tools.options import COMMANDS
 
 MOMENT_S = 0.1
 RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")
-RIGHTS += ("offer page", "administer", "ask slower")
+RIGHTS += ("offer page", "administer", "ask slower", "ask report")
 OF_DESK = ("offer shout", "read other")
 ANY_TOKEN = ""  # it shows who is in the mesh, or concerns only the caller itself
 FILTERED = "filtered"  # it leaves out the key "door" without the right to read it
@@ -51,6 +52,18 @@ HTTP = {
     "PUT /v1/state/{key:path}": ("write door", "door", "door?strong=true"),
     "DELETE /v1/state/{key:path}": ("write door", "door", "door?strong=true"),
     "POST /v1/counter/{key:path}": ("write door", "door"),
+    "GET /v1/jobs": (ANY_TOKEN, ""),  # test_jobs.py shows whose jobs a token has
+    "GET /v1/jobs?": ("ask report", "function=report"),
+    "GET /v1/job-counts": ("administer", ""),
+    "POST /v1/jobs/{function}": ("ask report", "report"),
+    "GET /v1/jobs/{function}/{id}": ("ask report", "report/one"),
+    "GET /v1/jobs/{function}/{id}/events": ("ask report", "report/one/events..."),
+    "GET /v1/jobs/{function}/{id}/result": ("ask report", "report/one/result..."),
+    "GET /v1/jobs/{function}/{id}/steps": ("ask report", "report/one/steps"),
+    "GET /v1/jobs/{function}/{id}/arguments": ("ask report", "report/one/arguments"),
+    "POST /v1/jobs/{function}/{id}/answer": ("ask report", "report/one/answer"),
+    "POST /v1/jobs/{function}/{id}/cancel": ("ask report", "report/one/cancel"),
+    "POST /v1/jobs/{function}/{id}/retry": ("ask report", "report/one/retry"),
     "GET /v1/losses": ("administer", ""),
     "GET /v1/incidents": ("administer", ""),
     "GET /v1/audit": ("administer", ""),
@@ -60,7 +73,7 @@ HTTP = {
 }
 WITHOUT_TOKEN = {"/", "/health", "/openapi.json", "/.well-known/{rest:path}", "/v1/socket", "/zmesh.js", "/zmesh.d.ts"}
 WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
-WITHOUT_TOKEN |= {"/elements.js", "/functions.js", "/fields.js"}
+WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 
 WEBSOCKET = {
     "hello": ("offer page", '{"capabilities": ["page"]}...'),
@@ -100,6 +113,13 @@ COMMAND = {
     "send": ("ask shout", "shout hi"),
     "request": ("ask shout", "shout hi", "shout hi --stream"),
     "call": ("ask shout", "shout"),
+    "call?": ("ask report", "--spawn report tides"),
+    "jobs list": ("ask report", "report"),
+    "jobs show": ("ask report", "anna:one --function report"),
+    "jobs answer": ("ask report", "anna:one --function report 7"),
+    "jobs cancel": ("ask report", "anna:one --function report"),
+    "jobs result": ("ask report", "anna:one --function report"),
+    "jobs retry": ("ask report", "anna:one --function report"),
     "publish": ("publish to news", "news hi"),
     "say": ("publish to news", "#news hi"),
     "listen": ("subscribe to news", "--group news"),
@@ -220,7 +240,8 @@ class Attempt:
 
     @property
     def is_refused(self):
-        return any(words in self.text for words in ("does not let", "does not allow", "not valid"))
+        text = self.text.replace("does not let it offer", "")  # a guess at why a job has no worker
+        return any(words in text for words in ("does not let", "does not allow", "not valid"))
 
 
 def policy(party, rights):
@@ -241,11 +262,13 @@ def with_store(test):
 
 
 def without(right):
-    return [each for each in RIGHTS if each != ("read door" if right == FILTERED else right)]
+    """An operator sees all jobs."""
+    lost = {FILTERED: ["read door"], "ask report": [right, "administer"]}.get(right, [right])
+    return [each for each in RIGHTS if each not in lost]
 
 
 async def prepare(desk):
-    """Agent 8 and a function never answer. Returns the number of its handlers that run, as a function."""
+    """Agent 8 and a function never answer, and anna has a job. Returns a function that counts running handlers."""
     running = []
 
     async def slow(_):
@@ -261,6 +284,8 @@ async def prepare(desk):
 
     await desk.network.register_agent(8, ["slow"], handler=slow)
     await desk.network.serve(slower)
+    await desk.network.serve(durable)
+    await desk.network.jobs.spawn("report", b'{"topic": "tides"}', job_id="anna:one", owner="anna")
     await desk.network.state.put("door", b"1234")
     await desk.network.state.strong("door").put(b"1234")
     return running.__len__
@@ -276,7 +301,7 @@ def rows(door, *, only_open=False):
 @at_desk
 async def test_each_act_needs_its_right(desk, door):
     await prepare(desk)
-    refusals = await walk(desk, door, "guest", desk.token(roles=["guest"]))
+    refusals = await walk(desk, door, "guest", desk.token("anna", roles=["guest"]))
     assert desk.network.refusals_by_door() == {(door, "policy"): refusals}
 
 

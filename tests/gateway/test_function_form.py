@@ -1,16 +1,12 @@
 """The forms of functions on the live page, in a real browser."""
 
-import asyncio
 import json
-import threading
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.gateway.browsers import PATIENCE_MS, chromium, opened
-from tests.gateway.gateways import gateway, new_token
+from tests.gateway.browsers import PATIENCE_MS, page_of_node
 from tests.gateway.shop import FUNCTIONS
 from tests.gateway.strange_agent import SCRIPT
 
@@ -19,31 +15,17 @@ pytestmark = pytest.mark.system
 expect.set_options(timeout=PATIENCE_MS)
 
 
+async def open_shop(network):
+    for function in FUNCTIONS:
+        await network.serve(function)
+    await network.register_agent(metadata={"kind": "poser", "note": "ends\u2028a line in JavaScript"})
+
+
 @pytest.fixture(scope="module")
 def page(tmp_path_factory) -> Iterator[Page]:
-    link, ended = Future(), Future()
-
-    async def serve():
-        # A pool that grows during a test would look like a thread that the test has left open.
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-        await asyncio.to_thread(int)
-        async with gateway(tmp_path_factory.mktemp("shop")) as (network, client), client.get("/health") as health:
-            for function in FUNCTIONS:
-                await network.serve(function)
-            await network.register_agent(metadata={"kind": "poser", "note": "ends\u2028a line in JavaScript"})
-            link.set_result(f"{health.url.with_path('/')}#{new_token(network)}")
-            await asyncio.wrap_future(ended)
-
-    node = threading.Thread(target=lambda: asyncio.run(serve()))
-    node.start()
-    try:
-        with chromium() as browser, opened(browser, viewport={"width": 360, "height": 740}) as window:
-            window.goto(link.result(PATIENCE_MS / 1000))
-            window.get_by_role("tab", name="Functions").click()
-            yield window
-    finally:
-        ended.set_result(None)
-        node.join()
+    with page_of_node(tmp_path_factory.mktemp("shop"), open_shop) as window:
+        window.get_by_role("tab", name="Functions").click()
+        yield window
 
 
 def call(page, function, **typed):

@@ -142,8 +142,9 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
                 data = await answer.json() if is_json else await answer.read()
                 check(description, operation, answer.status, answer.content_type, data)
                 answers[method, url] = answer.status, data
+        others = [path for name, path in description["paths"].items() if "/job" not in name]  # see test_jobs.py
         assert {operation for operation, *_ in calls} | {"events", "live", "stream", "listen", "watch"} == {
-            each["operationId"] for path in description["paths"].values() for each in path.values()
+            each["operationId"] for path in others for each in path.values()
         }
         assert answers["GET", "/v1/state/door?strong=true"] == (200, b"1234")
         assert answers["POST", "/v1/counter/visits?add=3"] == (200, 3)

@@ -20,10 +20,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmesh import (
     AgentNetwork,
+    BacklogFull,
     ConcurrentWrites,
     ConfigurationError,
     HandlerFailed,
     InvalidArguments,
+    JobCancelled,
     JournalError,
     MailboxFull,
     MessageTooLarge,
@@ -34,9 +36,11 @@ from zmesh import (
     Refused,
     RequestTimeout,
     UnknownAgent,
+    UnknownJob,
     UsageError,
+    WrongJobState,
 )
-from zmesh.gateway import mcp_http, page, rest, websocket
+from zmesh.gateway import job_api, mcp_http, page, rest, websocket
 from zmesh.gateway.access import Gateway, NoSuchKey, gateway_of
 from zmesh.gateway.functions import problem_of
 from zmesh.gateway.limits import Limits, TooMuch
@@ -44,7 +48,7 @@ from zmesh.gateway.operations import OPERATIONS
 from zmesh.gateway.rights import NotLetIn, Permit
 from zmesh.gateway.state import ValueChanged
 
-ROUTES: Final = (rest, mcp_http, page, websocket)  # modules with lists ``routes`` and ``open_routes``
+ROUTES: Final = (rest, job_api, mcp_http, page, websocket)  # modules with lists ``routes`` and ``open_routes``
 PREFLIGHT_S: Final = 600  # how long browsers cache the permissions of pages from other origins
 CLIENT_HAS_GONE: Final = 499  # not a standard status; the client has disconnected, and does not read it
 
@@ -53,12 +57,16 @@ _STATUS: Final[tuple[tuple[type[NetworkError], int], ...]] = (  # the first matc
     (Refused, 403),
     (UnknownAgent, 404),
     (NoSuchKey, 404),
+    (UnknownJob, 404),
     (ConcurrentWrites, 409),
+    (WrongJobState, 409),
+    (JobCancelled, 409),
     (ValueChanged, 412),
     (MessageTooLarge, 413),
     (InvalidArguments, 422),
     (HandlerFailed, 502),
     (MailboxFull, 503),
+    (BacklogFull, 503),
     (MinorityPartition, 503),
     (NotJoined, 503),
     (RequestTimeout, 504),

@@ -32,6 +32,22 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
             description["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {
                 "post": operation | {"parameters": terms}
             }
+            if info.durable:
+                _add_jobs(description["paths"], info, name.removeprefix("call"), operation, schemas.of(info.result))
+
+
+def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict[str, object], result: object) -> None:
+    """The two operations of jobs that have the function's own types."""
+    path = f"/v1/jobs/{quote(info.name, safe='')}"
+    spawn, wait = paths["/v1/jobs/{function}"]["post"], paths["/v1/jobs/{function}/{id}/result"]["get"]
+
+    def own(general: dict[str, Any], name: str) -> dict[str, Any]:
+        parameters = [each for each in general["parameters"] if each["name"] != "function"]
+        return general | {"operationId": name + suffix, "tags": ["functions"], "parameters": parameters}
+
+    done = {"200": {"description": "its result", "content": {"application/json": {"schema": result}}}}
+    paths[path] = {"post": own(spawn, "spawn") | {"requestBody": call["requestBody"]}}
+    paths[f"{path}/{{id}}/result"] = {"get": own(wait, "result_of") | {"responses": wait["responses"] | done}}
 
 
 def _folded(name: str) -> str:

@@ -119,7 +119,12 @@ async def function_named(rights: Rights, name: str) -> FunctionInfo:
         raise UnknownFunction(
             f"no worker of {name!r} has described it: none answers, or {rights.network.node_id} may not ask it"
         )
-    raise UnknownFunction(f"no node serves the function {name!r:.200}{_advice(rights, name, _served(rights))}")
+    raise unknown_function(rights, name)
+
+
+def unknown_function(rights: Rights, name: str) -> UnknownFunction:
+    """The error for a name that nobody serves, with the nearest ones that the caller may ask."""
+    return UnknownFunction(f"no node serves the function {name!r:.200}{_advice(rights, name, _served(rights))}")
 
 
 @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """The Prometheus metrics of a node. ``MeshCollector`` converts its statistics at each scrape.
 
-Nothing runs between two scrapes. Every label has few values: causes, kinds, states, and the node's own name.
+Nothing runs between two scrapes. Every label has few values: causes, kinds, states, durable functions, and the node's
+own name.
 """
 
 from __future__ import annotations
@@ -9,16 +10,17 @@ import asyncio
 import re
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from zmesh import AgentNetwork
-from zmesh.errors import ConfigurationError, KeystoreError
-from zmesh.incidents import IncidentKind
+from zmesh import AgentNetwork, JobCounts, JobState
+from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import NodeStatus, now_ms
+from zmesh.process.tasks import Tasks
 from zmesh.security import Keystore
 from zmesh.statistics import Counters, Durations, Statistics
 from zmesh.version import __version__
@@ -38,6 +40,8 @@ except ModuleNotFoundError:
     raise ConfigurationError("metrics need prometheus_client: pip install 'zmesh-agents[metrics]'") from None
 
 ANSWER_S: Final = 5.0  # for the event loop, when another thread asks; Prometheus gives up after 10 s
+JOBS_S: Final = 2.0  # for the strong store; without its answer, a scrape has all but the numbers of jobs
+MAX_FUNCTIONS: Final = 200  # whose jobs have series
 # Counters that share one metric. The rest of their name, after the prefix, becomes a label.
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
@@ -75,16 +79,33 @@ HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
 }
 
 
-def exposition(network: AgentNetwork, accept: str) -> tuple[bytes, str]:
+async def counted_jobs(network: AgentNetwork) -> list[JobCounts]:
+    """The numbers of the mesh's jobs for ``exposition``; none while the strong store does not answer."""
+    try:
+        async with asyncio.timeout(JOBS_S):
+            return await network.jobs.counts()
+    except (NetworkError, TimeoutError):
+        return []
+
+
+def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] = ()) -> tuple[bytes, str]:
     """The metrics of the node and of the program, in Prometheus's format, with their media type.
 
     ``accept`` is the header of the request.
     """
     registry = CollectorRegistry()
-    registry.register(MeshCollector(network))
+    registry.register(_Scrape(_metrics(network, jobs)))
     registry.register(REGISTRY)  # the process, Python, and the program's own metrics
     encode, media_type = choose_encoder(accept)
     return encode(registry), media_type
+
+
+class _Scrape(Collector):
+    def __init__(self, metrics: list[Metric]) -> None:
+        self._metrics = metrics
+
+    def collect(self) -> Iterable[Metric]:
+        return self._metrics
 
 
 class MeshCollector(Collector):
@@ -93,12 +114,15 @@ class MeshCollector(Collector):
         prometheus_client.REGISTRY.register(MeshCollector(network))
 
     Create it in the network's event loop. Any thread may collect from it. It has no metrics while the network is not
-    joined.
+    joined. The loop's own thread cannot wait for the strong store, and gets the numbers of jobs one scrape late.
     """
 
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
         self._loop = asyncio.get_running_loop()
+        self._tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
+        self._jobs: list[JobCounts] = []
+        self._counting: asyncio.Task[None] | None = None
 
     def collect(self) -> Iterable[Metric]:
         """Collect all present metrics. Raises ``TimeoutError`` if another thread asks and the event loop is blocked."""
@@ -106,40 +130,53 @@ class MeshCollector(Collector):
             is_own_loop = asyncio.get_running_loop() is self._loop
         except RuntimeError:
             is_own_loop = False
-        return self._collect() if is_own_loop else self._collect_from_outside()
+        if not is_own_loop:
+            return self._collect_from_outside()
+        self._count_jobs()
+        return _metrics(self._network, self._jobs)
+
+    def _count_jobs(self) -> asyncio.Task[None]:
+        async def count() -> None:
+            self._jobs = await counted_jobs(self._network)
+
+        if self._counting is None or self._counting.done():
+            self._counting = self._tasks.spawn(count(), "counting jobs for the metrics")
+        return self._counting
 
     def _collect_from_outside(self) -> list[Metric]:
         answer: Future[list[Metric]] = Future()
 
-        def work() -> None:
+        def work(_: object) -> None:
             try:
-                answer.set_result(self._collect())
+                answer.set_result(_metrics(self._network, self._jobs))
             except Exception as error:  # noqa: BLE001  # raised in the calling thread
                 answer.set_exception(error)
 
         if self._loop.is_closed():
             return []
-        self._loop.call_soon_threadsafe(work)
+        self._loop.call_soon_threadsafe(lambda: self._count_jobs().add_done_callback(work))
         return answer.result(ANSWER_S)
 
-    def _collect(self) -> list[Metric]:
-        if not self._network.is_joined:
-            return []
-        node = {"node_id": self._network.node_id}
-        statistics = self._network.statistics()
-        return [
-            *_about(self._network, node),
-            *_counters(statistics, node),
-            *(_gauge(_gauge_name(name), text, getattr(statistics, name), node) for name, text in GAUGES.items()),
-            *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
-            *_problems(self._network, node),
-            *_refusals(self._network, statistics, node),
-            *_audit(self._network, node),
-            *_certificates(self._network, node),
-            *_members(self._network, node),
-            *_strong_store(statistics, node),
-            *_disk(self._network, node),
-        ]
+
+def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
+    if not network.is_joined:
+        return []
+    node = {"node_id": network.node_id}
+    statistics = network.statistics()
+    return [
+        *_about(network, node),
+        *_counters(statistics, node),
+        *(_gauge(_gauge_name(name), text, getattr(statistics, name), node) for name, text in GAUGES.items()),
+        *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
+        *_problems(network, node),
+        *_refusals(network, statistics, node),
+        *_audit(network, node),
+        *_certificates(network, node),
+        *_members(network, node),
+        *_strong_store(statistics, node),
+        *_jobs(jobs, node),
+        *_disk(network, node),
+    ]
 
 
 def _about(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
@@ -194,6 +231,21 @@ def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, 
     for name, cause in (("token", "token"), ("token_limits", "limits")):
         family.add_metric([*node.values(), name], sum(count for key, count in counts.items() if key[1] == cause))
     yield from (family, doors)
+
+
+def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metric]:
+    """Every node has the numbers of the whole mesh."""
+    labels = [*node, "function"]
+    jobs = GaugeMetricFamily("zmesh_jobs", "Jobs of the mesh, by state.", labels=[*labels, "state"])
+    workers = GaugeMetricFamily("zmesh_job_workers", "Nodes that can run the jobs of a function.", labels=labels)
+    stuck = GaugeMetricFamily("zmesh_jobs_without_worker", "Open jobs that no worker can take.", labels=labels)
+    for each in sorted(counts, key=lambda each: not each.obstacle)[:MAX_FUNCTIONS]:
+        values = [*node.values(), each.function]
+        for state in JobState:
+            jobs.add_metric([*values, state.value], getattr(each, state.value))
+        workers.add_metric(values, each.workers)
+        stuck.add_metric(values, each.queued + each.running + each.asking if each.obstacle else 0)
+    yield from (jobs, workers, stuck)
 
 
 def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:

@@ -81,6 +81,7 @@ class Operation(msgspec.Struct, frozen=True):
     handler: Handler
     status: int = 200
     has_body: bool = False  # whether the request has a payload
+    takes_json: bool = False  # whether it has one JSON value instead
 
     def route(self) -> Route:
         """The Starlette route."""
@@ -95,12 +96,15 @@ OPERATIONS: Final[list[Operation]] = []
 
 
 def operation(
-    method: str, path: str, terms: type[Terms], answer: Any, *, status: int = 200, has_body: bool = False
+    method: str, path: str, terms: type[Terms], answer: Any, *, status: int = 200, **body: bool
 ) -> Callable[[HandlerT], HandlerT]:
-    """Register the decorated function as an operation. Its docstring is the description in OpenAPI."""
+    """Register the decorated function as an operation. Its docstring is the description in OpenAPI.
+
+    ``body`` is ``has_body`` or ``takes_json`` of ``Operation``.
+    """
 
     def add(handler: HandlerT) -> HandlerT:
-        OPERATIONS.append(Operation(method, path, terms, answer, handler, status, has_body))
+        OPERATIONS.append(Operation(method, path, terms, answer, handler, status, **body))
         return handler
 
     return add
@@ -176,6 +180,8 @@ def _described(each: Operation, path: str, schema_of: Mapping[Any, Any], compone
         "parameters": parameters,
         "responses": answers,
     }
+    if each.takes_json:
+        return described | {"requestBody": {"required": True, "content": {"application/json": {"schema": {}}}}}
     return described | ({"requestBody": {"content": _BYTES}} if each.has_body else {})
 
 

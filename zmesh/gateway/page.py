@@ -32,7 +32,7 @@ from zmesh.security import Act, AuditEntry, Keystore
 # -- the page ----------------------------------------------------------------------------------------------------------
 
 STATIC: Final = Path(__file__).parent / "static"
-PAGE: Final = ("page.js", "elements.js", "functions.js", "fields.js", "page.css", "icon.svg")
+PAGE: Final = ("page.js", "elements.js", "tables.js", "functions.js", "fields.js", "jobs.js", "page.css", "icon.svg")
 FOR_OTHERS: Final = ("grafana.json", "alerts.yml")  # a dashboard for Grafana, and alerts for Prometheus
 FILES: Final[Mapping[str, str]] = {"/": "page.html"} | {f"/{name}": name for name in (*PAGE, *FOR_OTHERS)}
 # Nothing is loaded from other sites, and no text can become a script or a style.
@@ -133,9 +133,10 @@ def _check_operator(request: Request) -> None:
 async def metrics(request: Request) -> Response:
     """The metrics for Prometheus."""
     caller_of(request).check(Act.READ, "metrics")
-    from zmesh.gateway.metrics import exposition  # needs an extra
+    from zmesh.gateway.metrics import counted_jobs, exposition  # needs an extra
 
-    data, media_type = exposition(gateway_of(request).network, request.headers.get("accept", ""))
+    network = gateway_of(request).network
+    data, media_type = exposition(network, request.headers.get("accept", ""), await counted_jobs(network))
     return Response(data, headers={"Content-Type": media_type})
 
 

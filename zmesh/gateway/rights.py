@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import hashlib
+import re
 import shlex
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import suppress
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 LOOK_S: Final = 1.0  # between two looks at the tokens of callers that are only waiting
 MAX_REVOKED: Final = 1000  # tokens whose names are remembered, for the audit log
 SUBSCRIBE: Final = "subscribe to"
+UNNAMED: Final = re.compile(r"token-\d+")  # as ``zmesh token`` calls those that were given no name
 NODE_RULE: Final = "the rights of the gateway's machine"
 HOW_TO_GET_IN: Final = "type 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 
@@ -73,6 +75,11 @@ class Rights:
     @property
     def name(self) -> str:
         """The name that ``zmesh token`` was given; "" without a token."""
+        return ""
+
+    @property
+    def owner(self) -> str:
+        """Whose jobs the caller's are; "" without a token."""
         return ""
 
     def may(self, act: str, target: str | int) -> bool:
@@ -156,6 +163,14 @@ class Caller(Rights):
     @property
     def name(self) -> str:
         return self._token.name
+
+    @property
+    def owner(self) -> str:
+        """The token's name, so that its successor and its namesakes on other machines have the same jobs.
+
+        A name that nobody has chosen says nothing of its holder, and goes to the next token once this one has ended.
+        """
+        return f"{self.name}~{self._token.digest.hex()[:12]}" if UNNAMED.fullmatch(self.name) else self.name
 
     @property
     def expires_ms(self) -> int:

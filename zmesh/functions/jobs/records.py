@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -48,7 +48,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     text: str = ""  # of the same
     question: str = ""  # while it asks
     question_id: str = ""  # tells that question from the job's others
-    schema: dict[str, object] | None = None  # the JSON schema of the answer
+    schema: dict[str, Any] | None = None  # the JSON schema of the answer
     complaint: str = ""  # why the last answer to that question did not fit
     wakes_ms: int = 0  # the end of its sleep, or of the pause before a retry; else 0
     error_type: str = ""  # the class of the error that has failed it, or is retried

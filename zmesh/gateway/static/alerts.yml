@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: "{{ $labels.node_id }} cannot use strong keys, locks and elections"
       - alert: ZmeshMessagesLost
-        expr: sum by (node_id, cause) (increase(zmesh_messages_lost_total{cause!="cancelled"}[10m])) > 0
+        expr: sum by (node_id, cause) (increase(zmesh_messages_lost_total{cause!~"cancelled|superseded"}[10m])) > 0
         annotations:
           summary: "{{ $labels.node_id }} has lost messages: {{ $labels.cause }}. 'zmesh losses --all' lists them"
       # Blocked for a fifth of the time, or once for more than 2.5 s. A percentile would see neither: a block of any
@@ -43,6 +43,16 @@ groups:
         for: 1m
         annotations:
           summary: "{{ $labels.node_id }} has the problem {{ $labels.kind }}: 'zmesh doctor' says what to do"
+      # Every node reports the jobs of the whole mesh. A worker that restarts is back before this fires.
+      - alert: ZmeshJobsWithoutWorker
+        expr: max by (function) (zmesh_jobs_without_worker) > 0
+        for: 5m
+        annotations:
+          summary: "No worker can take {{ $value }} jobs of {{ $labels.function }}: 'zmesh doctor' says why"
+      - alert: ZmeshJobsFailed
+        expr: increase(zmesh_jobs_failed_total[10m]) > 0
+        annotations:
+          summary: "Jobs have failed on {{ $labels.node_id }}: 'zmesh jobs --state failed' lists them"
       - alert: ZmeshDiskFull
         expr: zmesh_disk_free_bytes < 1e9
         annotations:

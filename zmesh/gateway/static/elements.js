@@ -36,3 +36,11 @@ export function indented(json) {
     return token === "," ? token + line() : token === ":" ? ": " : token;
   });
 }
+
+const MOST_SHOWN = 200_000; // characters of one value
+
+export const shortened = (text) => (text.length > MOST_SHOWN ? `${text.slice(0, MOST_SHOWN)} … (cut off)` : text);
+export const isText = (json) => json.startsWith('"');
+
+/** A text as it is, and any other value as JSON in lines. */
+export const valueInWords = (json) => shortened(json === '""' ? json : isText(json) ? JSON.parse(json) : indented(json));

@@ -186,3 +186,41 @@ export class Field {
     this.#control.input.focus();
   }
 }
+
+/** A field for each property of an object. */
+export function fieldsOf({ properties = {}, required = [] }) {
+  return Object.entries(properties).map(([name, schema]) => new Field(name, schema, required.includes(name)));
+}
+
+/** The JSON of each field that has a value, by its name; null if one cannot be read, which is marked then. */
+export function valuesIn(fields) {
+  const [given, wrong] = [new Map(), []];
+  for (const field of fields) {
+    try {
+      const json = field.read();
+      if (json !== undefined) given.set(field.name, json);
+      field.complain("");
+    } catch (error) {
+      field.complain(error.message);
+      wrong.push(field);
+    }
+  }
+  wrong[0]?.focus();
+  return wrong.length ? null : given;
+}
+
+/** The same as one JSON object. */
+export function objectOf(fields) {
+  const given = valuesIn(fields);
+  return given && `{${[...given].map(([name, json]) => `${JSON.stringify(name)}:${json}`).join(",")}}`;
+}
+
+/** Show an error of the gateway at the field that its path names. Returns whether there is one. */
+export function markField(fields, { message, problem }) {
+  const field = fields.find(({ name }) => name === /^[^.[]*/.exec(problem?.path ?? "")[0]);
+  if (!field) return false;
+  const reason = message.slice(message.indexOf(`\`${problem.path}\`: `) + problem.path.length + 4);
+  field.complain(problem.path === field.name ? reason : `${problem.path}: ${reason}`);
+  field.focus();
+  return true;
+}

@@ -1,28 +1,28 @@
 // The tab "Functions" of the live page: a list, a form for the chosen function, and what its call brings.
 
-import { $, element, indented, set, write } from "./elements.js";
-import { Field, parsed, typeInWords } from "./fields.js";
+import { $, element, isText, set, shortened, valueInWords, write } from "./elements.js";
+import { fieldsOf, markField, objectOf, parsed, typeInWords } from "./fields.js";
 
 const MOST_LISTED = 200; // functions: more would keep the browser busy
 const MOST_ITEMS = 2000; // of a stream that are shown: the last ones
-const MOST_SHOWN = 200_000; // characters of one value
 const FILTERED_FROM = 8; // functions
 
-const shortened = (text) => (text.length > MOST_SHOWN ? `${text.slice(0, MOST_SHOWN)} … (cut off)` : text);
-const isText = (json) => json.startsWith('"');
 const items = (count) => `${count} item${count === 1 ? "" : "s"}`;
 
 export class FunctionsTab {
   #gateway;
+  #showJob;
   #listed = ""; // as the gateway has sent it
   #functions = [];
   #chosen = null;
   #fields = [];
   #running = null; // the AbortController of the call
 
-  /** `gateway` has `call` and `events`, which send the token. */
-  constructor(gateway) {
+  /** `gateway` has `call` and `events`, which send the token. `showJob` gets a job that was started. */
+  constructor(gateway, showJob) {
     this.#gateway = gateway;
+    this.#showJob = showJob;
+    $("spawn").addEventListener("click", () => this.#running || this.#spawn());
     $("function-filter").addEventListener("input", () => this.#showList());
     $("cancel").addEventListener("click", () => this.#running?.abort());
     $("call").addEventListener("submit", (event) => {
@@ -93,35 +93,19 @@ export class FunctionsTab {
   #describe(info) {
     this.#chosen = info;
     const where = info.nodes.length ? `Served by ${info.nodes.join(", ")}.` : "No node serves it now.";
+    $("spawn").hidden = !info.durable;
     write($("function-name"), info.name);
     write($("function-text"), info.description.replace(/(?<=\S)\n(?=[^\s*-])/g, " ")); // paragraphs and lists stay
     write($("function-facts"), `${info.stream ? "Streams" : "Returns"} ${typeInWords(info.result)}. ${where}`);
   }
 
-  #makeFields({ arguments: { properties = {}, required = [] } }) {
-    this.#fields = Object.entries(properties).map(([name, schema]) => new Field(name, schema, required.includes(name)));
+  #makeFields(info) {
+    this.#fields = fieldsOf(info.arguments);
     $("fields").replaceChildren(...this.#fields.map((field) => field.element));
   }
 
-  /** The arguments as JSON, or null if a field cannot be read. */
-  #arguments() {
-    const [given, wrong] = [[], []];
-    for (const field of this.#fields) {
-      try {
-        const json = field.read();
-        if (json !== undefined) given.push(`${JSON.stringify(field.name)}:${json}`);
-        field.complain("");
-      } catch (error) {
-        field.complain(error.message);
-        wrong.push(field);
-      }
-    }
-    wrong[0]?.focus();
-    return wrong.length ? null : `{${given.join(",")}}`;
-  }
-
   async #call() {
-    const body = this.#arguments();
+    const body = objectOf(this.#fields);
     if (body === null) return;
     const running = new AbortController();
     const outcome = new Outcome();
@@ -144,20 +128,36 @@ export class FunctionsTab {
     }
   }
 
-  #explain({ message, problem }, outcome) {
-    const field = this.#fields.find(({ name }) => name === /^[^.[]*/.exec(problem?.path ?? "")[0]);
-    if (!field) return outcome.end(problem?.error === "InvalidArguments" ? "Refused" : "Failed", message);
-    $("outcome").replaceChildren();
-    const reason = message.slice(message.indexOf(`\`${problem.path}\`: `) + problem.path.length + 4);
-    field.complain(problem.path === field.name ? reason : `${problem.path}: ${reason}`);
-    field.focus();
+  async #spawn() {
+    const body = objectOf(this.#fields);
+    if (body === null) return;
+    const running = new AbortController();
+    const outcome = new Outcome();
+    this.#setRunning(running);
+    try {
+      const path = `v1/jobs/${encodeURIComponent(this.#chosen.name)}`;
+      const job = await (await this.#gateway.call(path, { method: "POST", body, signal: running.signal })).json();
+      $("outcome").replaceChildren();
+      this.#showJob(job);
+    } catch (error) {
+      if (running.signal.aborted) outcome.end("Given up", "The job may have started: the tab Jobs shows it then.");
+      else this.#explain(error, outcome);
+    } finally {
+      if (this.#running === running) this.#setRunning(null);
+    }
+  }
+
+  #explain(error, outcome) {
+    if (markField(this.#fields, error)) $("outcome").replaceChildren();
+    else outcome.end(error.problem?.error === "InvalidArguments" ? "Refused" : "Failed", error.message);
   }
 
   #setRunning(running) {
     if (!running && document.activeElement === $("cancel")) $("start").focus();
     this.#running = running;
     $("cancel").hidden = !running;
-    set($("start"), { "aria-disabled": Boolean(running) }); // a disabled button would lose the focus
+    // A disabled button would lose the focus.
+    for (const each of [$("start"), $("spawn")]) set(each, { "aria-disabled": Boolean(running) });
   }
 
   #leaveCall() {
@@ -188,7 +188,7 @@ class Outcome {
 
   result(json) {
     this.#value.hidden = false;
-    this.#value.append(shortened(json === '""' ? json : isText(json) ? JSON.parse(json) : indented(json)));
+    this.#value.append(valueInWords(json));
   }
 
   /** Texts flow on, as the tokens of a model do. Each other value gets a line. */

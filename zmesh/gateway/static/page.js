@@ -5,32 +5,13 @@
 
 import { $, element, indented, set, write } from "./elements.js";
 import { FunctionsTab } from "./functions.js";
+import { JobsTab } from "./jobs.js";
+import { amount, badge, button, bytes, clock, fill, known, milliseconds, moment, plural, tenths, text, whole } from "./tables.js";
 
 const MINUTE = 60; // views: there is one each second
 const POLL_MS = 3000; // between two looks at what is not part of a view
 const RETRY_MS = 2000;
 const SILENCE_MS = 6000; // without a view, after which people should know
-
-// -- numbers and times ----------------------------------------------------------------------------------------------
-
-const whole = new Intl.NumberFormat(undefined, { maximumFractionDigits: 0 });
-const tenths = new Intl.NumberFormat(undefined, { maximumFractionDigits: 1 });
-const short = new Intl.NumberFormat(undefined, { notation: "compact", maximumFractionDigits: 1 });
-
-const amount = (value) => (value >= 10000 ? short : value < 10 ? tenths : whole).format(value);
-const bytes = (value) => `${short.format(value)}B/s`;
-const milliseconds = (value) => (value ? `${amount(value)} ms` : "–");
-const known = (value, show = amount) => (value === null || value === undefined ? "–" : show(value));
-const clock = (ms) => new Date(ms).toLocaleTimeString();
-
-function moment(ms) {
-  const at = new Date(ms);
-  return at.toDateString() === new Date().toDateString() ? at.toLocaleTimeString() : at.toLocaleString();
-}
-
-function plural(count, noun) {
-  return `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
-}
 
 function decoded(base64) {
   return new TextDecoder().decode(Uint8Array.from(atob(base64), (letter) => letter.charCodeAt(0)));
@@ -70,7 +51,17 @@ async function* events(path, options) {
   }
 }
 
-const functions = new FunctionsTab({ call, events });
+const functions = new FunctionsTab({ call, events }, (job) => {
+  jobs.choose(job);
+  open("jobs");
+});
+const jobs = new JobsTab({ call, now: () => (view ? view.at_ms - heard : 0) + Date.now() }, () => showAddress());
+
+/** The next token may not see what this one has seen. */
+function forget() {
+  functions.forget();
+  jobs.forget();
+}
 
 // -- signing in -----------------------------------------------------------------------------------------------------
 
@@ -78,7 +69,7 @@ const functions = new FunctionsTab({ call, events });
 const tokenIn = (text) => /zmt_[\w-]{32}/.exec(text)?.[0];
 
 function signIn(text, isKept) {
-  if (text !== token) functions.forget();
+  if (text !== token) forget();
   token = text;
   (isKept ? localStorage : sessionStorage).setItem(KEY, text);
   $("welcome").hidden = true;
@@ -89,7 +80,7 @@ function signIn(text, isKept) {
 
 function signOut(reason = "") {
   token = "";
-  functions.forget();
+  forget();
   sessionStorage.removeItem(KEY);
   localStorage.removeItem(KEY);
   $("main").hidden = $("leave").hidden = $("alarm").hidden = true;
@@ -171,6 +162,7 @@ function showTables() {
   if (opened === "nodes") showNodes(view);
   if (opened === "agents" || opened === "ask") showAgents(view);
   if (opened === "trouble") showFailures(view);
+  if (opened === "jobs") jobs.follow();
 }
 
 /** What to tell of a mesh that is cut in parts. */
@@ -514,45 +506,8 @@ function showDetail({ nodes, agents, traffic }) {
 
 // -- tables ---------------------------------------------------------------------------------------------------------
 
-/** Fill a table. A column is a function that writes a cell; rows stay as long as their keys do, with the focus. */
-function fill(table, items, keyOf, columns, nothing) {
-  const body = table.tBodies[0];
-  const classes = [...table.tHead.rows[0].cells].map((cell) => cell.className);
-  const rows = new Map([...body.rows].map((row) => [row.dataset.key, row]));
-  items.forEach((item, number) => {
-    const key = String(keyOf(item));
-    const row =
-      rows.get(key) ?? element("tr", { "data-key": key }, ...classes.map((name) => element("td", { class: name })));
-    rows.delete(key);
-    columns.forEach((column, place) => column(row.cells[place], item));
-    if (body.rows[number] !== row) body.insertBefore(row, body.rows[number] ?? null);
-  });
-  for (const row of rows.values()) row.remove();
-  if (!items.length)
-    body.append(element("tr", { "data-key": "" }, element("td", { class: "none", colspan: classes.length }, nothing)));
-}
-
 /** What people call an agent. Its metadata is its own word, and must not pass for a capability or another's id. */
 const nameOf = (info) => info.capabilities[0] ?? `agent ${info.agent_id}`;
-
-const text = (of) => (cell, item) => write(cell, of(item));
-
-/** A cell with a button, which is made once. */
-function button(of, label, press, look = "plain") {
-  return (cell, item) => {
-    if (!cell.firstChild) cell.append(element("button", { type: "button", class: look }));
-    write(cell.firstChild, of(item));
-    set(cell.firstChild, { "aria-label": label(item) });
-    cell.firstChild.onclick = () => press(item);
-  };
-}
-
-const badge = (of) => (cell, item) => {
-  if (!cell.firstChild) cell.append(element("span", { class: "badge" }));
-  const [state, word] = of(item);
-  set(cell.firstChild, { "data-state": state });
-  write(cell.firstChild, word);
-};
 
 function spark(cell, { info }) {
   if (!cell.firstChild)
@@ -854,6 +809,7 @@ async function loadAudit() {
 
 const loads = {
   functions: () => functions.load(),
+  jobs: () => jobs.load(),
   state: loadState,
   leaders: loadLeaders,
   trouble: loadTrouble,
@@ -888,9 +844,14 @@ function open(name) {
     set(tab, { "aria-selected": isOpen, tabindex: isOpen ? 0 : -1 });
     $(names[number]).hidden = !isOpen;
   });
-  window.history.replaceState(null, "", `#/${name}`); // with the slash it names no element, which would take the focus
+  showAddress();
   if (view) showTables();
   load();
+}
+
+/** With the slash it names no element, which would take the focus. The address of a job can be sent to others. */
+function showAddress() {
+  window.history.replaceState(null, "", `#/${opened === "jobs" ? jobs.path : opened}`);
 }
 
 $("tabs").addEventListener(
@@ -913,8 +874,9 @@ $("tabs").addEventListener("keydown", (event) => {
 function followLink() {
   const { hash } = window.location;
   const given = tokenIn(hash);
-  const asked = hash.slice(2); // behind "#/"
+  const [asked, ...job] = hash.slice(2).split("/"); // behind "#/"
   if (given) signIn(given, given === localStorage.getItem(KEY));
+  if (asked === "jobs") jobs.chooseByPath(job);
   open(names.includes(asked) ? asked : opened);
   return Boolean(given);
 }
