@@ -220,7 +220,7 @@ async def call_map(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
         await network.registry.wait_for_agent(1 + number, timeout_s=START_S)
 
     def wait(number: int) -> int:
-        raise NotImplementedError
+        raise NotImplementedError  # only its signature is used, by ``remote``
 
     began = time.monotonic()
     results = [result async for result in network.remote(wait).map(range(job.count))]

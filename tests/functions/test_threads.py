@@ -13,6 +13,7 @@ import pytest
 
 import zmesh
 from zmesh.functions.threads import Threads
+from zmesh.incidents import IncidentLog
 
 PATIENCE_S = 20.0
 
@@ -32,8 +33,27 @@ def test_jobs_that_block_get_a_thread_each_and_have_their_context():
         threads, jobs = Threads(asyncio.get_running_loop(), "test", 8), []
         for number in range(24):
             variable.set(number)
-            jobs.append(threads.run(work))
+            jobs.append(threads.run(work).future)
         assert await asyncio.gather(*jobs) == [(number, None) for number in range(24)]
+        threads.close()
+
+    asyncio.run(main())
+
+
+def test_a_thread_that_outlasts_its_call_is_a_problem_until_it_ends():
+    began, may_end = threading.Event(), threading.Event()
+
+    async def main():
+        told, ended = asyncio.Queue(), asyncio.Event()
+        incidents = IncidentLog(told.put_nowait)
+        threads = Threads(asyncio.get_running_loop(), "render", 2, incidents=incidents, overdue_s=0.0)
+        call = asyncio.create_task(threads.call(lambda: (began.set(), may_end.wait(PATIENCE_S)), ended.set))
+        await asyncio.to_thread(began.wait, PATIENCE_S)
+        call.cancel()
+        assert "render goes on in 1 of its 2 threads" in (await asyncio.wait_for(told.get(), PATIENCE_S)).reason
+        may_end.set()
+        await ended.wait()
+        assert incidents.problems() == []
         threads.close()
 
     asyncio.run(main())

@@ -14,7 +14,7 @@ from zmesh.functions.encoding import Mismatch, Reader, name_of, readable, reader
 from zmesh.functions.schemas import schema_of
 from zmesh.functions.signatures import ContextParameter
 from zmesh.functions.steps import Step
-from zmesh.functions.threads import Threads, outcome_of
+from zmesh.functions.threads import Threads
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routing import has_room
 from zmesh.model import is_number
@@ -77,10 +77,7 @@ class Call:
         return None
 
     async def perform(self, step: Step) -> Any:
-        if not step.is_plain:
-            return await step.call()
-        result = outcome_of(*await self._step_threads.run(step.call, self.thread_began()))
-        return await result if hasattr(type(result), "__await__") else result
+        return await (self._step_threads.call(step.call, self.thread_began()) if step.is_plain else step.call())
 
 
 class PlainCall(Call):

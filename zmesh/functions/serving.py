@@ -64,8 +64,10 @@ class Server:
         if marks.concurrency:
             self.places = Places(marks.concurrency, runtime.clock)
             self.metadata[CONCURRENCY_KEY] = str(marks.concurrency)
-        self.threads = Threads(runtime.loop, self.name, marks.concurrency or THREADS, network)
-        self.step_threads = Threads(runtime.loop, f"{self.name} steps", THREADS + (marks.concurrency or 0), network)
+        self.threads = Threads(runtime.loop, self.name, marks.concurrency or THREADS, network, runtime.incidents)
+        self.step_threads = Threads(
+            runtime.loop, f"a step of {self.name}", THREADS + (marks.concurrency or 0), network, runtime.incidents
+        )
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
@@ -123,10 +125,7 @@ class Server:
         SERVING.set(self if self._access.policy is not None else None)
         call = partial(self._function, *[self._context(run)] * self.signature.takes_context, **arguments)
         try:
-            if not self._is_plain:
-                return await call()
-            result = outcome_of(*await self.threads.run(call, run.thread_began()))
-            return await result if hasattr(type(result), "__await__") else result
+            return await (self.threads.call(call, run.thread_began()) if self._is_plain else call())
         except SystemExit as error:
             raise as_failure(error) from error
 
@@ -141,8 +140,7 @@ class Server:
         try:
             if not self._is_plain:
                 return await call()
-            result = outcome_of(*await self.threads.run(call, None if place is None else place.shared()))
-            return await result if hasattr(type(result), "__await__") else result
+            return await self.threads.call(call, None if place is None else place.shared())
         except asyncio.CancelledError:
             if context is not None:
                 context.is_stopped = True

@@ -19,7 +19,10 @@ from queue import SimpleQueue
 from typing import Any, Final
 from weakref import WeakSet
 
+from zmesh.incidents import IncidentKind, IncidentLog
+
 IDLE_S: Final = 10.0  # without a job, after which a thread ends
+OVERDUE_S: Final = 10.0  # for which a thread may go on after its call was cancelled, before that is reported
 # Within a plain function: the network that serves it, and the future that is cancelled with its call.
 SERVED: Final[contextvars.ContextVar[tuple[object, asyncio.Future[Any]] | None]] = contextvars.ContextVar(
     "zmesh_served", default=None
@@ -52,7 +55,7 @@ def as_failure(error: BaseException) -> RuntimeError:
 class ThreadCall:
     """One call in a thread. ``future`` gets ``(result, error)``: a future would refuse ``StopIteration``."""
 
-    __slots__ = ("context", "ended", "future", "outcome", "work")
+    __slots__ = ("context", "ended", "future", "has_ended", "outcome", "work")
 
     def __init__(
         self,
@@ -63,6 +66,7 @@ class ThreadCall:
     ) -> None:
         self.work, self.context, self.future, self.ended = work, context, future, ended
         self.outcome: tuple[Any, BaseException | None] = None, None
+        self.has_ended = False  # and the loop knows it
 
     def run(self, network: object) -> None:
         """Do the work, unless nobody waits for it any more."""
@@ -75,6 +79,7 @@ class ThreadCall:
 
     def __call__(self) -> None:
         """Hand the outcome over, in the event loop."""
+        self.has_ended = True
         if not self.future.done():
             self.future.set_result(self.outcome)
         if self.ended is not None:
@@ -84,7 +89,17 @@ class ThreadCall:
 class Threads:
     """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each job at once instead."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, name: str, limit: int, network: object = None) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        name: str,
+        limit: int,
+        network: object = None,
+        incidents: IncidentLog | None = None,
+        overdue_s: float = OVERDUE_S,
+    ) -> None:
+        self._incidents, self._overdue_s = incidents, overdue_s
+        self._overdue = 0  # threads whose calls were cancelled long ago
         self.loop, self._name, self._limit, self.network = loop, name, limit, network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
         self._jobs: deque[ThreadCall] = deque()
@@ -97,20 +112,60 @@ class Threads:
         self._is_waking = False  # a thread is on its way to the jobs
         self._is_closed = False
 
-    def run(
-        self, work: Callable[[], object], ended: Callable[[], None] | None = None
-    ) -> asyncio.Future[tuple[Any, BaseException | None]]:
+    async def call(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> Any:
+        """``run``, and return or raise the outcome. A decorator may have hidden that it is to be awaited."""
+        job = self.run(work, ended)
+        try:
+            result = outcome_of(*await job.future)
+        except asyncio.CancelledError:
+            self.expect_end(job)
+            raise
+        return await result if hasattr(type(result), "__await__") else result
+
+    def expect_end(self, job: ThreadCall) -> None:
+        """Nobody waits for this call any more. If it hangs, callers would only be told that no worker has room."""
+        if job.has_ended:
+            return
+        ended, is_overdue = job.ended, False
+
+        def be_overdue() -> None:
+            nonlocal is_overdue
+            is_overdue = True
+            self._count_overdue(+1)
+
+        def end() -> None:
+            timer.cancel()
+            if is_overdue:
+                self._count_overdue(-1)
+            if ended is not None:
+                ended()
+
+        job.ended, timer = end, self.loop.call_later(self._overdue_s, be_overdue)
+
+    def _count_overdue(self, change: int) -> None:
+        self._overdue += change
+        if self._incidents is not None and self._overdue and not self._is_closed:
+            reason = (
+                f"{self._name} goes on in {self._overdue} of its {self._limit} threads although nobody has waited for "
+                f"that for {self._overdue_s:g} s, and each keeps a place. Python cannot stop a thread: give its slow "
+                "calls a timeout, let it look at context.is_cancelled, or restart this node"
+            )
+            self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self._name, reason=reason)
+        elif self._incidents is not None:
+            self._incidents.end(IncidentKind.WORK_GOES_ON, source=self._name)
+
+    def run(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> ThreadCall:
         """Call ``work`` with this task's context variables. The loop calls ``ended`` then, even if none waits."""
         job = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
         if self.is_simulated:
             job.run(self.network)
             self.loop.call_soon(job)
-            return job.future
+            return job
         self._jobs.append(job)
         if not self._is_starting:
             self._is_starting = True
             self.loop.call_soon(self._start)
-        return job.future
+        return job
 
     def post(self, callback: Callable[[], None]) -> None:
         """Have the loop call this, from any thread. Callbacks keep their order."""
@@ -209,8 +264,7 @@ class Lane:
         self._threads, self._ended = threads, ended
         self._context = contextvars.copy_context()
         self._steps: SimpleQueue[ThreadCall | None] = SimpleQueue()
-        if not threads.is_simulated:
-            threads.run(self._work, ended)
+        self._thread = None if threads.is_simulated else threads.run(self._work, ended)
 
     def run(self, work: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
         """Call ``work`` after all earlier steps."""
@@ -225,7 +279,9 @@ class Lane:
     def close(self) -> None:
         """Free the thread after the steps that it has."""
         self._steps.put(None)
-        if self._threads.is_simulated and self._ended is not None:
+        if self._thread is not None:
+            self._threads.expect_end(self._thread)
+        elif self._ended is not None:
             self._threads.loop.call_soon(self._ended)
 
     def _work(self) -> None:
