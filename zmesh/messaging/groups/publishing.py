@@ -28,6 +28,7 @@ from zmesh.core.broadcast import (
     TAIL_WAIT,
     PastTopic,
     RetainedRecords,
+    is_pattern,
     name_error,
 )
 from zmesh.core.life import LossCause
@@ -61,6 +62,7 @@ from zmesh.messaging.groups.members import (
 from zmesh.messaging.groups.newest import NewestSubscribers
 from zmesh.messaging.groups.parcels import LargeMessages, Parcels
 from zmesh.messaging.groups.queues import QueuedDelivery, Queues
+from zmesh.messaging.groups.retentions import Declarations
 from zmesh.messaging.groups.subscriptions import Subscriptions, TopicFeed
 from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.viewers import Viewers
@@ -179,7 +181,7 @@ class Groups:
         self._pause_at = 0.0
         self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
-        self._retentions: dict[str, Retention | None] = {}  # by group or pattern, in the order of their declaration
+        self._retentions: Declarations[Retention] = Declarations()
         self._peers: dict[
             str, tuple[NodeRecord, PeerAddress | None]
         ] = {}  # by name, with the address of the publish socket
@@ -420,18 +422,15 @@ class Groups:
         """See ``AgentNetwork.retain``."""
         if retention is not None and not isinstance(retention, Retention):
             raise UsageError(f"retention is a zmesh.Retention, or None to retain nothing, not {retention!r:.100}")
-        self._retentions.pop(checked_group(group), None)
-        self._retentions[group] = retention
-        for topic in self._published.values():
+        self._retentions.declare(checked_group(group), retention)
+        for topic in self._published.values() if is_pattern(group) else filter(None, [self._published.get(group)]):
             if topic.matches(group):
                 self._retain(topic)
 
     def _retain(self, topic: PublishedTopic) -> None:
         """Apply the retention that was declared last for the topic's name."""
-        for group, retention in reversed(self._retentions.items()):
-            if topic.matches(group):
-                topic.retained = None if retention is None else retention.new_records()
-                return
+        retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
+        topic.retained = None if retention is None else retention.new_records()
 
     def _broadcasts_progressed(self) -> None:
         self.publisher.topic(None).update_room()
