@@ -42,12 +42,11 @@ from zmesh.wire.data import (
     checked_progress,
     encode_failure,
     encode_node_note,
-    trace_of,
 )
 from zmesh.wire.limits import ANSWERS_IN_FRAME, FRAME_BYTES, INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
 
 if TYPE_CHECKING:
-    from zmesh.wire.data import BroadcastTerms, TopicRun
+    from zmesh.wire.data import BroadcastTerms
 
 
 NORMAL, HIGH, CRITICAL = MessagePriority.NORMAL, MessagePriority.HIGH, MessagePriority.CRITICAL
@@ -990,28 +989,6 @@ def queued_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Ite
             _key=key.decode("utf-8", "replace"),
             _group=group.decode("utf-8", "replace"),
         )
-
-
-def published_messages(run: TopicRun, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
-    """The messages of a run published to a topic."""
-    columns: tuple[Iterable[object], ...] = (
-        repeat(run.from_agent),
-        repeat(None),
-        run.payloads,
-        repeat(MessageType.BROADCAST),
-        repeat(timestamp),
-        repeat(0),
-        repeat(MessagePriority.NORMAL),
-        message_ids(origin.id_prefix, first, len(run.payloads)),
-        repeat(origin),
-        count(first),
-    )
-    messages = map(
-        ReceivedMessage,
-        *columns,
-        *(() if run.keys is None else (repeat(None), repeat(None), repeat(False), run.keys)),
-    )
-    return messages if (trace := trace_of(run)) is None else of_trace(messages, trace)
 
 
 def messages_with_terms(messages: Iterable[ReceivedMessage], terms: BroadcastTerms) -> Iterator[ReceivedMessage]:
