@@ -142,7 +142,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/functions.py --rival none --json perf/results/functions.json
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
 	$(BIN)/python perf/start.py --json perf/results/start.json
-	$(BIN)/python perf/camera.py --way unix --way tls --json perf/results/camera.json
+	$(BIN)/python perf/newest.py --way unix --way tls --json perf/results/newest.json
 	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json
 

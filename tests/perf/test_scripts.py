@@ -108,7 +108,7 @@ def test_throughput(rows_of: Any) -> None:
 
 @pytest.mark.slow
 def test_camera(rows_of: Any) -> None:
-    rows = rows_of("camera.py", "--case", "awaits", "--scale", 0.04)
+    rows = rows_of("newest.py", "--case", "awaits", "--scale", 0.04)
     assert next(row["value"] for row in rows if row["metric"] == "fast_got_percent") > 0
 
 

@@ -1,4 +1,4 @@
-"""A camera and viewers that want only its newest picture. Run: ``python perf/camera.py``.
+"""A camera and viewers that want only its newest picture. Run: ``python perf/newest.py``.
 
 Pictures of 2.8 MB, 30 a second, each party in a process of its own. A fast viewer takes them as they come, a slow one
 needs 200 ms for each, and a third is killed after a third of the run. The cases differ in how the slow one is slow. The
