@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 import struct
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 from zlib import crc32
@@ -127,11 +127,15 @@ class StoredRun(Struct):
         )
 
     def ids(self) -> list[str]:
+        return list(self.ids_from(self.first))
+
+    def ids_from(self, number: int) -> Iterator[str]:
+        """The ids from this number on. Each is made when it is asked for."""
         if self.first == self.last:
-            return [self.message_id]
-        prefix, _, number = self.message_id.rpartition(":")
-        begin = int(number, 16)
-        return list(map(f"{prefix.replace('%', '%%')}:%x".__mod__, range(begin, begin + 1 + self.last - self.first)))
+            return iter((self.message_id,))
+        prefix, _, text = self.message_id.rpartition(":")
+        offset = int(text, 16) - self.first
+        return map(f"{prefix.replace('%', '%%')}:%x".__mod__, range(offset + number, offset + self.last + 1))
 
     def has_ids(self, ids: list[str]) -> bool:
         """Whether ``ids`` would return these."""
@@ -157,7 +161,7 @@ class StoredRun(Struct):
         gone = number - self.first
         if gone > 0:
             if number <= self.last:
-                self.message_id = self.ids()[gone]
+                self.message_id = next(self.ids_from(number))
             self.first = number
             del self.senders[:gone]
             if self.payloads is not None:

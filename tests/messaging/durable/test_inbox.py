@@ -13,6 +13,7 @@ from tests.testing.directed import directed
 from zmesh.core.durable import COUNTED_AT_START
 from zmesh.messaging.durable.inbox import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedRun
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
+from zmesh.storage.messages import InboxTable
 from zmesh.wire.data import MAX_POSTED, PostNote, SharesNote
 
 pytestmark = pytest.mark.computes
@@ -432,3 +433,37 @@ async def test_a_node_calls_a_message_handled_only_if_it_knows_that(mesh):
     await asyncio.sleep(0.5)
     await b.start()  # and forgets its losses
     assert [await state_of(message_id) for message_id in ids] == ["delivered", "delivered", "failed", None, None]
+
+
+# -- writes and notes that are gathered --------------------------------------------------------------------------------
+
+
+@directed
+async def test_quick_handlers_that_await_share_their_writes_and_a_slow_one_is_counted(mesh, monkeypatch):
+    sender, b = await pair(mesh)
+    note_attempts, counted = InboxTable.note_attempts, []
+
+    def noting(table, attempts, done=None):
+        counted.extend(attempts)
+        note_attempts(table, attempts, done)
+
+    async def handler(message):
+        await asyncio.sleep(60.0 if message.payload == b"slow" else 0.0001)
+
+    monkeypatch.setattr(InboxTable, "note_attempts", noting)
+    receipts = [await sender.send(9, payload) for payload in (*numbers(20), b"slow")]
+    await asyncio.sleep(0.5)
+    await b.agent(9, handler=handler)
+    await sender.handled(*receipts[:-1], within_s=5.0)  # their outcomes do not wait for the slow one
+    await asyncio.sleep(0.05)
+    assert len(counted) < 5
+    assert counted[-1] == counted[0] + 20
+
+
+@directed
+async def test_arguments_that_only_equal_those_of_the_last_message_are_checked(mesh):
+    a = await mesh.node("a")
+    agent = await a.agent(7)
+    await a.call(agent.send, 1, b"", durable=True)
+    with pytest.raises(zmesh.UnknownAgent):
+        await a.call(agent.send, 1.0, b"", durable=True)

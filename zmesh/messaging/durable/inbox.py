@@ -263,6 +263,7 @@ class DurableInbox:
     def leave(self) -> None:
         """Give no more messages to handlers."""
         self._is_leaving = True
+        self._notes.hurry()
         for stored, number, attempt in self._interrupted():
             self._tell_tried(stored, number, number, attempt - 1)
 
@@ -555,7 +556,7 @@ class DurableInbox:
         elif not dispatched.is_over and dispatched.next > dispatched.counted:
             dispatched.counted = dispatched.next
             attempt = dispatched.attempt if dispatched.next == run.first else 1
-            self._updates.count(dispatched.stored, dispatched.next, attempt)
+            self._updates.count(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
             self._tell_tried(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
     def _do(self, effects: Iterable[ReceiverEffect]) -> None:
@@ -591,7 +592,8 @@ class DurableInbox:
             self._end(run)
 
     def _tell_outcome(self, run: InboxRun, outcome: str, error: str) -> None:
-        self._notes.handled(run, outcome, error, self._runs[run.row].epoch)
+        may_wait = run.last < self.machine.last(run.stream) and not self._is_leaving
+        self._notes.handled(run, outcome, error, self._runs[run.row].epoch, may_wait=may_wait)
 
     def _has_moved(self, stored: StoredRun) -> bool:
         """Whether messages had other numbers first, which their ids name, or were replayed."""
@@ -909,7 +911,7 @@ class InboxUpdates:
         self._is_idle = asyncio.Event()  # nothing is being written
         self._is_idle.set()
         self._is_scheduled = False
-        self._is_gathering = False  # for ``GATHER_S`` after a deletion was submitted
+        self._is_gathering = False  # for ``GATHER_S`` after a write was submitted
         self.uncommitted = 0  # messages that have ended
 
     def ended(self, stored: StoredRun, run: InboxRun, failure: FailedAttempts | None, *, is_over: bool) -> None:
@@ -940,18 +942,23 @@ class InboxUpdates:
 
     def _gathered(self) -> None:
         self._is_gathering = False
-        if not self._is_leaving():  # else ``flush`` writes them
-            self.write()
+        self.write()
 
-    def count(self, stored: StoredRun, number: int, attempt: int) -> None:
-        """Count an attempt: a handler is given the message for the ``attempt``-th time."""
+    def count(self, stored: StoredRun, number: int, attempt: int, *, may_wait: bool = False) -> None:
+        """Count an attempt: a handler is given the message for the ``attempt``-th time.
+
+        With ``may_wait`` a busy node gathers the counts, and writes none for a message that ends meanwhile.
+        """
         stored.attempts[number] = self._attempts[stored.row_of(number)] = attempt
-        self._write_soon()
+        if not (may_wait and self._is_gathering):
+            self._write_soon()
 
     async def count_first(self, stored: StoredRun, run: InboxRun, attempt: int) -> None:
         """Like ``count``, for a run, and wait until it is on the disk. Retries while the disk fails."""
         stored.attempts |= dict.fromkeys(range(run.first, run.last + 1), attempt)
         attempts = {stored.row_of(number): attempt for number in range(run.first, run.last + 1)}
+        for row in attempts:
+            self._attempts.pop(row, None)  # an earlier count must not be written after this one
         while True:
             try:
                 await called_back(lambda done: self.table.note_attempts(attempts, done))
@@ -976,12 +983,13 @@ class InboxUpdates:
         """Write what was collected."""
         self._is_scheduled = False
         attempts, self._attempts = self._attempts, {}
+        deletes = self._writing is None and self._ended.count > 0 and (is_urgent or self._is_due)
+        if (attempts or deletes) and not self._is_gathering:
+            self._is_gathering = True
+            self._loop.call_later(GATHER_S, self._gathered)
         if attempts:
             self.table.note_attempts(attempts)
-        if self._writing is None and self._ended.count and (is_urgent or self._is_due):
-            if not self._is_gathering:
-                self._is_gathering = True
-                self._loop.call_later(GATHER_S, self._gathered)
+        if deletes:
             self._is_idle.clear()
             self._writing, self._ended = self._ended, EndedMessages()
             self._delete(self._writing)
@@ -1070,7 +1078,7 @@ class DispatchedRun:
         run, stored = self.run, self.stored
         message_type, priority = MESSAGE_TYPES[stored.message_type], PRIORITIES[stored.priority]
         skipped = run.first - stored.first
-        ids, senders, payloads = stored.ids(), stored.senders, self.opened or stored.payloads or []
+        ids, senders, payloads = stored.ids_from(run.first), stored.senders, self.opened or stored.payloads or []
         for at in range(skipped, skipped + 1 + self.last - run.first):
             if self.is_busy or self.is_over or self.error is not None:
                 return
@@ -1086,7 +1094,7 @@ class DispatchedRun:
                 stored.timestamp_ms,
                 0,
                 priority,
-                ids[at],
+                next(ids),
                 origin,
                 token,
                 _trace=stored.trace,

@@ -14,7 +14,7 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 from types import TracebackType
-from typing import Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
@@ -112,6 +112,8 @@ class DurableMessages:
         self._obstacle = ""  # why the journal cannot be opened for what has come
         self._opening = asyncio.Lock()
         self._is_closed = False
+        # the arguments of the last ``send``, then its type and priority as plain numbers
+        self._checked: tuple[Any, ...] = (object(),)
         self._agents: dict[int, None] = {}  # of this node
         self._pending = PendingPosts()
         self._full_at = 0.0  # when a Post last found the inbox full
@@ -251,13 +253,30 @@ class DurableMessages:
 
         Neither this function nor those that it calls are coroutines: each would cost 1 us for every message.
         """
-        check_terms(from_agent, message_type, priority, ttl_ms)
-        check_agent_id(to_agent)
+        last = self._checked  # compared by identity, because 9.0 and True equal integers
+        if not (
+            last[0] is from_agent
+            and last[1] is to_agent
+            and last[2] is message_type
+            and last[3] is priority
+            and last[4] is ttl_ms
+        ):
+            check_terms(from_agent, message_type, priority, ttl_ms)
+            check_agent_id(to_agent)
+            last = self._checked = (
+                from_agent,
+                to_agent,
+                message_type,
+                priority,
+                ttl_ms,
+                int(message_type),
+                int(priority),
+            )
         to = "" if capability is None else text_of(capability)
-        kind = message_type + SEALED if is_sealed else int(message_type)
+        kind = last[5] + SEALED if is_sealed else last[5]
         if self.outbox is None:
-            return self._open_and_submit(from_agent, to_agent, int(priority), kind, ttl_ms, payload, to)
-        return self.outbox.submit(from_agent, to_agent, int(priority), kind, ttl_ms, payload, to)
+            return self._open_and_submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, to)
+        return self.outbox.submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, to)
 
     async def _open_and_submit(
         self, from_agent: int, to_agent: int, priority: int, message_type: int, ttl_ms: int, payload: bytes, to: str

@@ -30,6 +30,7 @@ from zmesh.wire.data import (
 from zmesh.wire.limits import INLINE_BYTES
 
 TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
+OUTCOMES_S: Final = 0.002  # for more outcomes to share a note, while further messages wait for the same handler
 
 Payloads = dict[OutboxRun, list[bytes]]
 
@@ -175,6 +176,7 @@ class PostNotes:
         self.senders: dict[bytes, str] = {}  # by journal: the node that has used it last
         self._open: dict[bytes, PostNote] = {}
         self._ended: dict[StreamKey, int] = {}
+        self._is_scheduled = False  # for the next turn of the loop
 
     def kept(self, effect: Kept) -> None:
         key = effect.stream
@@ -205,9 +207,9 @@ class PostNotes:
         span = SpanNote(stream.to_agent, stream.priority, epoch, first, last, attempts)
         self._note(stream.journal_id).tried.append(span)
 
-    def handled(self, run: InboxRun, outcome: str, error: str, epoch: int) -> None:
+    def handled(self, run: InboxRun, outcome: str, error: str, epoch: int, *, may_wait: bool) -> None:
         """Report the outcome of messages."""
-        key, handled = run.stream, self._note(run.stream.journal_id).handled
+        key, handled = run.stream, self._note(run.stream.journal_id, may_wait=may_wait).handled
         numbers, rest = range(run.first, run.last + 1), map(repeat, (outcome, error[:MAX_ERROR_CHARS], epoch))
         handled += map(HandledNote, repeat(key.to_agent), repeat(key.priority), numbers, *rest)
 
@@ -219,13 +221,21 @@ class PostNotes:
                 async with asyncio.timeout(TELLING_S):
                     await link.acknowledged(link.next_record - 1)
 
-    def _note(self, journal_id: bytes) -> PostNote:
+    def _note(self, journal_id: bytes, *, may_wait: bool = False) -> PostNote:
+        if may_wait and not self._open:
+            self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
+        elif not may_wait and not self._is_scheduled:
+            self._is_scheduled = True
+            self._runtime.loop.call_soon(self._send_all)
         note = self._open.get(journal_id)
         if note is None:
-            if not self._open:
-                self._runtime.loop.call_soon(self._send_all)
             note = self._open[journal_id] = PostNote(journal_id)
         return note
+
+    def hurry(self) -> None:
+        """Send the notes that may wait in the next turn of the loop."""
+        for journal_id in self._open:
+            self._note(journal_id)
 
     def send_open(self) -> None:
         """Do not wait for the end of this turn of the loop, unless a note is for this node itself."""
@@ -233,7 +243,7 @@ class PostNotes:
             self._send_all()
 
     def _send_all(self) -> None:
-        notes, self._open = self._open, {}
+        notes, self._open, self._is_scheduled = self._open, {}, False
         ended, self._ended = self._ended, {}
         for stream, last in ended.items():
             notes[stream.journal_id].ended.append(StreamNote(stream.to_agent, stream.priority, last))
