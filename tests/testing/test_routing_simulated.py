@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from zmesh import AgentMessage, AgentNetwork, Capability, Choice, MessageFailed, NetworkError, PeerLost
-from zmesh.messaging.groups.queues import QueuedMessage, Queues
+from zmesh.messaging.groups.queues import Queues
 from zmesh.messaging.requester import Requester, Terms
 from zmesh.testing import Draw, Place, Simulation, direct
 from zmesh.testing.scenario import draw_faults
@@ -143,9 +143,7 @@ def test_the_storm_finds_it_where_a_queue_does_not_go_on_with_another(monkeypatc
     def forgetful(self: Queues, node_id: str) -> None:
         return None
 
-    async def close(self: Queues, message: QueuedMessage) -> None:
-        await asyncio.sleep(FOR_EVER_S)
-
     monkeypatch.setattr(Queues, "node_died", forgetful)
-    monkeypatch.setattr(Queues, "follow", close)
+    monkeypatch.setattr(Queues, "failed", lambda *_: None)
+    monkeypatch.setattr(Queues, "told", lambda *_: None)
     assert any("nobody knows" in wrong for world in storms(2) for wrong in world.wrongs())

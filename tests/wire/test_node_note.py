@@ -28,12 +28,14 @@ def test_a_note_is_what_the_page_says(name: str) -> None:
     assert type(note).__struct_config__.tag == meaning[0]
     if name == "doing, of a node that tells no problems":  # only earlier versions write it
         assert note.problems is None
+    elif name.endswith("of an earlier version"):
+        assert note.count == 0
     else:
         assert encode_node_note(note) == data
 
 
 def test_what_a_later_node_may_add_is_ignored() -> None:
-    assert decode_node_note(msgpack.packb([0, 5, "later"])) == decode_node_note(msgpack.packb([0, 5]))
+    assert decode_node_note(msgpack.packb([0, 5, 0, "later"])) == decode_node_note(msgpack.packb([0, 5]))
 
 
 WRONG: list[Any] = [

@@ -100,7 +100,11 @@ class PriorityQueue(Generic[T]):
 
     def discard(self, priority: int, item: T) -> None:
         """Remove an item of a priority, wherever it stands. Raises ``ValueError`` if it is not there."""
-        self._lanes[priority].remove(item)
+        lane = self._lanes[priority]
+        if lane and lane[-1] is item:  # a full mailbox may drop its newest, for each message
+            lane.pop()
+        else:
+            lane.remove(item)
         self.length -= 1
 
     def lowest_first(self, *, newest: bool) -> Iterator[T]:
@@ -211,6 +215,7 @@ class LossLedger:
         self._ranges: dict[str, deque[_Entry]] = {}  # entries of more than one message, by session
         self._missing: dict[str, int] = {}  # by session: the number below which entries may have been replaced
         self._superseded: deque[_Entry] = deque(maxlen=limit)
+        self._sessions: dict[str, tuple[int, int]] = {}  # how many entries each has, and a number above them all
         self.counts: dict[LossCause, int] = dict.fromkeys(LossCause, 0)
 
     def add(self, loss: Loss, prefix: str, first: int, ids: Sequence[str] = ()) -> None:
@@ -226,6 +231,8 @@ class LossLedger:
             self._ranges.setdefault(prefix, deque())
         entry = _Entry(loss, prefix, first, keys)
         self._entries.append(entry)
+        entries, end = self._sessions.get(prefix, (0, 0))
+        self._sessions[prefix] = entries + 1, max(end, first + loss.count)
         for key in keys:
             self._by_id[key] = entry
         if loss.count > 1:
@@ -265,12 +272,19 @@ class LossLedger:
             )
         return entry.loss if entry is not None else None
 
+    def is_clear_from(self, prefix: str, number: int) -> bool:
+        """Whether it is sure that no message of the session was lost from this number on."""
+        return number >= self._sessions.get(prefix, (0, 0))[1] and not self.may_have_forgotten(prefix, number)
+
     def may_have_forgotten(self, prefix: str, number: int) -> bool:
         """Whether this message may have had an entry that was replaced."""
         return number < self._missing.get(prefix, 0)
 
     def _forget(self) -> None:
         entry = self._entries.popleft()
+        entries, end = self._sessions.pop(entry.prefix)
+        if entries > 1:
+            self._sessions[entry.prefix] = entries - 1, end
         for key in entry.ids:
             if self._by_id.get(key) is entry:
                 del self._by_id[key]

@@ -562,7 +562,9 @@ class Messenger:
         self.requests = plane.requests
         self.request_timeout_s, self.max_message_bytes = request_timeout_s, runtime.max_message_bytes
         self._plane = plane
-        self.queues = Queues(runtime, registry, self.router, plane.requests, self._append)
+        self.queues = Queues(
+            runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
+        )
         self.groups = Groups(plane, seal, self.queues, self.announce, announce_publisher, peers)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}

@@ -10,7 +10,8 @@ a handler works on it, or it is in the loss ledger.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
 from math import inf
 from typing import Final, Protocol, TypeVar
 from weakref import ref
@@ -26,7 +27,7 @@ from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessageState, is_number
 from zmesh.process.loop import LoopThread
-from zmesh.wire.data import AskOutcome, OutcomeNote, RefusalNote
+from zmesh.wire.data import MAX_ASKED, AskOutcome, OutcomeNote, RefusalNote
 
 T = TypeVar("T")
 FORGOTTEN: Final = "forgotten"
@@ -140,6 +141,19 @@ class DeliveryProgress(Protocol):
         """The cause if the message has failed, as far as this node knows; else empty."""
 
 
+class Follower(Protocol):
+    """Wants the outcomes of many messages, without a task or a future for each: see ``DeliveryStatus.ask``."""
+
+    def told(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
+        """Take the outcome of these messages, which may be those of others."""
+
+    def failed(self, outbox: Outbox, error: NetworkError) -> None:
+        """Take note that the session is over."""
+
+    def unanswered(self, outbox: Outbox) -> Iterable[int]:
+        """The numbers of the messages whose outcome is still wanted."""
+
+
 class DeliveryStatus:
     """Finds out whether messages have been handled: for receipts of this node, and for other nodes that ask."""
 
@@ -149,6 +163,11 @@ class DeliveryStatus:
         self._mailboxes = mailboxes
         self._thread = LoopThread(runtime.loop)
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
+        self.followers: list[Follower] = []
+        self._takes_counts: dict[
+            Outbox, bool
+        ] = {}  # False until its node has shown it, which earlier versions never do
+        self._untold: dict[Outbox, list[int]] = {}  # handled in this turn of the loop, and asked for with a count
 
     # -- the sender --------------------------------------------------------------------------------------------------
 
@@ -170,15 +189,37 @@ class DeliveryStatus:
             if not futures and asked.get(number) is futures:  # else others have asked since
                 del asked[number]
 
+    def ask(self, outbox: Outbox, numbers: Iterable[int]) -> None:
+        """Ask after these messages, with one note for all that follow each other. The ``followers`` get the answers."""
+        if outbox not in self._takes_counts:
+            self._takes_counts[outbox] = False
+            outbox.tell(AskOutcome(0, 1))  # no record has this number, so the answer comes at once
+        if not self._takes_counts[outbox]:
+            for number in numbers:
+                outbox.ask_after(number)
+        elif outbox.origin.node_id == self._runtime.node_id:
+            for span in _spans(numbers):  # behind the delivery, which is scheduled
+                self._runtime.loop.call_soon(self._answer_for, outbox, span)
+        else:
+            for span in _spans(numbers):
+                outbox.tell(AskOutcome(span.start, len(span)))
+
     def receive_outcome(self, outbox: Outbox, note: OutcomeNote) -> None:
-        """Resolve the receipts that wait for a message whose outcome the receiver has reported."""
-        for future in self.waiting.get(outbox, {}).pop(note.number, ()):
-            if future.done():
-                continue
-            if note.outcome == HANDLED:
-                future.set_result(None)
-            else:
-                future.set_exception(failure_of(outbox, note.number, note.outcome, note.detail))
+        """Resolve the receipts that wait for the messages whose outcome the receiver has reported."""
+        if note.count and outbox in self._takes_counts:
+            self._takes_counts[outbox] = True
+        numbers = range(note.number, note.number + (note.count or 1))
+        for follower in self.followers:
+            follower.told(outbox, numbers, note.outcome, note.detail)
+        asked = self.waiting.get(outbox, {})
+        for number in numbers if asked else ():
+            for future in asked.pop(number, ()):
+                if future.done():
+                    continue
+                if note.outcome == HANDLED:
+                    future.set_result(None)
+                else:
+                    future.set_exception(failure_of(outbox, number, note.outcome, note.detail))
 
     def refused(self, outbox: Outbox, note: RefusalNote) -> None:
         """Record messages that the receiver has refused."""
@@ -193,9 +234,17 @@ class DeliveryStatus:
         """Repeat the open questions, which the peer has forgotten."""
         for number in self.waiting.get(outbox, ()):
             outbox.ask_after(number)
+        if not self._takes_counts.get(outbox, True):
+            del self._takes_counts[outbox]
+        for follower in self.followers:
+            if numbers := list(follower.unanswered(outbox)):
+                self.ask(outbox, numbers)
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail the receipts that wait, because the session is over."""
+        self._takes_counts.pop(outbox, None)
+        for follower in self.followers:
+            follower.failed(outbox, error)
         for futures in self.waiting.pop(outbox, {}).values():
             for future in futures:
                 if not future.done():
@@ -206,12 +255,41 @@ class DeliveryStatus:
     def asked(self, outbox: Outbox, note: AskOutcome) -> None:
         """Answer a peer that asks after a message that it has sent here."""
         number = note.number
+        if note.count:
+            self._answer_for(outbox, range(number, number + note.count))
+            return
 
         def tell(outcome: str, detail: str) -> None:
             if outbox.closed is None:
                 outbox.append_note(OutcomeNote(number, outcome, detail))
 
         self.watch(outbox.origin, number, tell)
+
+    def _answer_for(self, outbox: Outbox, numbers: range) -> None:
+        """Tell at once which of these messages were handled, and the outcomes of the others when they are known."""
+        origin, losses = outbox.origin, self._runtime.losses
+        if not numbers.start:
+            _tell_handled(outbox, [0])
+        elif self._gate.is_empty and losses.ledger.is_clear_from(origin.id_prefix, numbers.start):
+            are_open = self._mailboxes.handlers.open_among(origin, numbers)
+            _tell_handled(outbox, [number for number in numbers if number not in are_open])
+            for number in sorted(are_open):
+                if (origin, number) not in losses.watched:  # one answer is enough, however often a peer asks
+                    losses.watched.add(origin, number, partial(self._tell_one, outbox, number))
+        else:
+            for number in numbers:
+                if (origin, number) not in losses.watched:
+                    self.watch(origin, number, partial(self._tell_one, outbox, number))
+
+    def _tell_one(self, outbox: Outbox, number: int, outcome: str, detail: str) -> None:
+        if outcome != HANDLED:
+            if outbox.closed is None:
+                outbox.tell(OutcomeNote(number, outcome, detail, 1))
+        elif (untold := self._untold.get(outbox)) is not None:
+            untold.append(number)
+        else:
+            self._untold[outbox] = [number]
+            self._runtime.loop.call_soon(lambda: _tell_handled(outbox, sorted(self._untold.pop(outbox))))
 
     def watch(self, origin: Origin, number: int, tell: Tell) -> None:
         """Call ``tell`` with the outcome of a message, now or once it has been handled or lost."""
@@ -232,14 +310,26 @@ class DeliveryStatus:
         """Where a message waits or is being handled, in words; empty for one that was handled or lost."""
         if self._gate.holds(origin, number):
             return "held until this node knows the agent that sent it"
-        for mailbox in self._mailboxes.values():
-            place = mailbox.place_of(origin, number)
-            if place:
-                return place
-        work = self._mailboxes.handlers.find(origin, number)
-        if work is not None:
-            return f"being handled by agent {work.message.to_agent}, which is closed"
-        return ""
+        return self._mailboxes.handlers.place_of(origin, number)
+
+
+def _tell_handled(outbox: Outbox, numbers: Iterable[int]) -> None:
+    if outbox.closed is None:
+        for span in _spans(numbers):
+            outbox.tell(OutcomeNote(span.start, HANDLED, "", len(span)))
+
+
+def _spans(numbers: Iterable[int]) -> Iterator[range]:
+    """The numbers as ranges, each of at most ``MAX_ASKED``."""
+    start = stop = 0
+    for number in numbers:
+        if number != stop or stop - start == MAX_ASKED:
+            if stop > start:
+                yield range(start, stop)
+            start = number
+        stop = number + 1
+    if stop > start:
+        yield range(start, stop)
 
 
 def failure_of(outbox: Outbox, number: int, outcome: str, detail: str) -> MessageFailed:

@@ -78,6 +78,10 @@ class MessageGate:
         waiting.append(_WaitingRun(waiting[-1].until, outbox, run, first, timestamp, share, creditor, []))
         return len(run.payloads)
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._waiting
+
     def holds(self, origin: Origin, number: int, then: Callable[[], None] | None = None) -> bool:
         """Whether a message waits here. ``then`` is called once it no longer does."""
         found = (each for runs in self._waiting.values() for each in runs if each.has(origin, number))
@@ -92,7 +96,9 @@ class MessageGate:
             return True  # the requests before it were judged
         if run.kind is not QUEUED:
             return self._access.may_send(node_id, run.from_agent, run.to_agent, max(1, len(run.payloads)))
-        groups = list(map(_group_of, run.payloads))
+        names = [payload[: payload.find(b"\0") + 1] or payload for payload in run.payloads]
+        # Under a policy, each message is judged, since refusals are counted.
+        groups = list(map(_group_of, names if self._access.policy is not None else dict.fromkeys(names)))
         verdicts = [self._access.may_publish(node_id, group, run.from_agent) for group in groups]
         if None in verdicts:
             return None

@@ -149,6 +149,9 @@ class AwaitedOutcomes:
     def __len__(self) -> int:
         return len(self._tells)
 
+    def __contains__(self, message: tuple[Origin, int]) -> bool:
+        return message in self._tells
+
     def add(self, origin: Origin, number: int, tell: Tell) -> None:
         """Call ``tell`` with the outcome once this message has been handled, or was lost."""
         self._tells.setdefault((origin, number), []).append(tell)

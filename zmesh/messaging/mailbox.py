@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from copy import copy
 from functools import partial
 from math import inf
+from operator import length_hint
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -47,6 +48,7 @@ from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOpti
 from zmesh.messaging.requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, TraceHeaders, Tracing
+from zmesh.messaging.waiting import WaitingBatches
 from zmesh.model import AgentMessage, Overflow
 from zmesh.process.alarms import Alarms
 from zmesh.security.access import explain_refusal, explain_refused_message
@@ -61,6 +63,7 @@ CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # between two PROGRESS records of a handler, even if its requester wants more
 DEFAULT_LIMIT: Final = 10_000  # messages; most mailboxes reach the limit of bytes first
 PARKED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
+LIST_ITERATOR: Final = type(iter(list[None]()))  # it knows how many are left
 BLOCK, DROP_OLDEST, FAIL = Overflow.BLOCK, Overflow.DROP_OLDEST, Overflow.FAIL
 
 
@@ -113,7 +116,7 @@ class Mailbox:
             agent_id, self._answers, statistics, losses, tracing, self.failures, is_resumable=is_resumable(handler)
         )
         self._batches: PriorityQueue[Batch] = PriorityQueue()  # only the backlog changes it
-        self.backlog: Backlog = Backlog(agent_id, terms, self._failures, self._batches)
+        self.backlog: Backlog = Backlog(agent_id, terms, self._failures, self._batches, handlers.waiting)
         self._readings = ReadMessages(self.reply, self._answers.failure)
         self._unanswered = UnansweredRequests()
         self._always_awaitable = is_coroutine_function(handler)
@@ -148,17 +151,10 @@ class Mailbox:
     def _load(self) -> int:
         return self._waiting + self.backlog.load if self._batches.length else self._waiting
 
-    def place_of(self, origin: Origin, number: int) -> str:
-        """Where in this mailbox a message is, in words; empty for a message that is not here or was handled."""
-        if (work := self._handlers.find(origin, number)) is not None and work.message.to_agent == self.agent_id:
-            return f"being handled by agent {self.agent_id}"
+    def is_starting(self, origin: Origin, number: int) -> bool:
+        """Whether a message is in the batch whose handlers are being called."""
         current = self._current
-        if current is not None and current.origin is origin and current.first <= number < current.end:
-            return f"next for the handler of agent {self.agent_id}"
-        for batch in self.backlog:
-            if batch.origin is origin and batch.end - batch.left <= number < batch.end:
-                return f"in the mailbox of agent {self.agent_id}, where {self.queued} messages wait"
-        return ""
+        return current is not None and current.origin is origin and current.first <= number < current.end
 
     def deliver(self, batch: Batch) -> int:
         """Accept a batch. Returns how many of its messages still hold credit, which is released later, one by one."""
@@ -179,8 +175,8 @@ class Mailbox:
 
     def _start(self, batch: Batch) -> int:
         """Start handlers for a batch. Returns how many of its messages still hold credit."""
-        in_hand = 0
-        self._current = batch
+        in_hand, messages, count = 0, batch.messages, batch.left
+        self._current, self._handlers.starting = batch, self
         begin = self._run if batch.answers_to is None else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
@@ -191,14 +187,15 @@ class Mailbox:
             in_hand += self._hold(batch, work)
             if self._is_busy and not self.closed:
                 self._current = None
+                batch.messages = messages  # the rest is not checked before its turn comes
                 self.backlog.put_back(batch)
                 if self._watched:
-                    self._review(batch)
+                    self._review(batch, count)
                 return in_hand + batch.left
         self._current = None
         batch.left = 0
         if self._watched:
-            self._review(batch)
+            self._review(batch, count)
         return in_hand
 
     def _hold(self, batch: Batch, work: RunningHandler) -> int:
@@ -252,9 +249,9 @@ class Mailbox:
             return False
         return self._in_hand.is_scarce(batch.creditor, self._held_bytes + batch.share)
 
-    def _review(self, batch: Batch) -> None:
-        """Report the messages of this batch that have been handled, to the senders that wait for that."""
-        origin, find, numbers = batch.origin, self._handlers.find, range(batch.first, batch.end - batch.left)
+    def _review(self, batch: Batch, before: int) -> None:
+        """Report what was handled since the batch had ``before`` messages, to the senders that wait for that."""
+        origin, find, numbers = batch.origin, self._handlers.find, range(batch.end - before, batch.end - batch.left)
         self._watched.review(origin, numbers, lambda number: find(origin, number) is not None)
 
     async def _trace(
@@ -364,7 +361,8 @@ class Mailbox:
 
     def review(self, now: float) -> float:
         """Drop what has expired or was given up. Returns how long messages have waited without a handler returning."""
-        for batch in [batch for batch in self.backlog if not batch.is_durable and batch.is_useless(now)]:
+        mortal = (each for each in self.backlog if each.deadline is not None or each.answers_to is not None)
+        for batch in [batch for batch in mortal if not batch.is_durable and batch.is_useless(now)]:
             count = batch.left
             self.backlog.discard(batch)
             if batch.deadline is not None and now > batch.deadline:
@@ -412,16 +410,18 @@ class Mailbox:
 
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
         """Mark requests that were given up. Those that wait here are dropped when their turn comes."""
-        for batch in self.backlog:
-            if batch.answers_to is outbox:
+        among = self._handlers.waiting.among
+        found = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
+        for batch in found:
+            if batch.answers_to is outbox and batch.agent_id == self.agent_id:
                 self.failures.given_up(batch.deadline, batch.cancel(numbers))
         for message in self._unanswered.cancel(outbox, numbers):
             self.failures.given_up(message._deadline)
 
     def response_options_of(self, outbox: Outbox, number: int) -> ResponseOptions | None:
         """The options of a request that waits here, or was read but not answered; None for any other."""
-        for batch in self.backlog.newest_first():  # options come right behind their request
-            if batch.answers_to is outbox and batch.end - batch.left <= number < batch.end:
+        for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1)):
+            if batch.answers_to is outbox and batch.agent_id == self.agent_id:
                 return batch.response_options_of(number)
         return self._unanswered.response_options_of(outbox, number)
 
@@ -537,6 +537,8 @@ class Mailbox:
     def close(self) -> None:
         """Drop and count the messages that wait, tell their requesters, and end the readers."""
         self.closed = True
+        if self._handlers.starting is self:
+            self._handlers.starting = None
         for message in self._readings.take_all():
             self._failures.tell_closed(message, message._answers_to)
         if self._current is not None:
@@ -547,7 +549,7 @@ class Mailbox:
             self._wake_reader()
 
 
-class Batch(msgspec.Struct, gc=False):
+class Batch(msgspec.Struct, eq=False, gc=False):
     """Messages of one run on their way to one agent.
 
     Each message uses ``share`` bytes of credit, which ``creditor`` gets back. Answers go to ``answers_to``, which is
@@ -572,6 +574,7 @@ class Batch(msgspec.Struct, gc=False):
     is_of_link: bool = False  # its credit is that of a link, which all agents of this node share
     trace: TraceHeaders | None = None  # the headers of all its messages, ``NO_TRACE`` or ``OWN_TRACES``; None: unknown
     lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
+    agent_id: int = 0  # in whose backlog it waits
 
     def cancel(self, numbers: dict[int, None]) -> int:
         """Mark the requests of this batch that are among ``numbers`` as cancelled. Returns how many of them wait."""
@@ -635,8 +638,9 @@ class Batch(msgspec.Struct, gc=False):
 
     def count_left(self) -> int:
         """Count the messages that are left, and keep them."""
-        rest = list(self.messages)
-        self.messages, self.left = iter(rest), len(rest)
+        if type(self.messages) is not LIST_ITERATOR:
+            self.messages = iter(list(self.messages))
+        self.left = length_hint(self.messages)
         return self.left
 
 
@@ -661,9 +665,14 @@ class Backlog:
     """Messages that wait in one mailbox, by priority. Its limit ignores durable ones, which the journal limits."""
 
     def __init__(
-        self, agent_id: int, terms: MailboxLimits, failures: FailureReporter, queue: PriorityQueue[Batch]
+        self,
+        agent_id: int,
+        terms: MailboxLimits,
+        failures: FailureReporter,
+        queue: PriorityQueue[Batch],
+        waiting: WaitingBatches[Batch],
     ) -> None:
-        self._agent_id = agent_id
+        self._agent_id, self._waiting = agent_id, waiting
         self._overflow = terms.overflow
         self._parked_bytes = terms.parked_bytes
         self._failures = failures
@@ -681,10 +690,6 @@ class Backlog:
     def __iter__(self) -> Iterator[Batch]:
         return iter(self._queue)
 
-    def newest_first(self) -> Iterator[Batch]:
-        """All that wait: the newest of a priority before the older ones."""
-        return self._queue.lowest_first(newest=True)
-
     @property
     def load(self) -> int:
         """About ``queued``, without a look at each batch."""
@@ -698,6 +703,8 @@ class Backlog:
 
     def put(self, batch: Batch) -> int:
         """Add a batch. Returns how many of its messages hold credit from now on."""
+        batch.agent_id = self._agent_id
+        self._waiting.add(batch)
         if batch.is_durable:
             self._queue.put(batch.priority, batch)
             return batch.left
@@ -726,6 +733,8 @@ class Backlog:
         if not batch.count_left():
             return
         rest = batch.rest()
+        rest.agent_id = self._agent_id
+        self._waiting.add(rest)
         self._queue.put_back(batch.priority, rest)
         if not batch.is_durable:
             self._pressure.arrived(None, batch.left, batch.left * batch.share, batch.priority)
@@ -748,11 +757,13 @@ class Backlog:
 
     def take(self) -> Batch:
         """Take the next batch. It still holds its credit, and counts until ``stop_counting``."""
-        return self._queue.take()
+        self._waiting.remove(batch := self._queue.take())
+        return batch
 
     def discard(self, batch: Batch) -> None:
         """Like ``take``, for any batch that waits."""
         self._queue.discard(batch.priority, batch)
+        self._waiting.remove(batch)
 
     def first(self) -> Batch:
         """The next batch, which stays in the backlog."""
@@ -760,7 +771,7 @@ class Backlog:
 
     def remove(self, batch: Batch) -> None:
         """Remove an empty batch, which is the first of its priority."""
-        self._queue.take_from(batch.priority)
+        self._waiting.remove(self._queue.take_from(batch.priority))
 
     def stop_counting(self, batch: Batch, count: int) -> None:
         """Stop counting messages that no longer wait, and tell senders that they may send more."""
@@ -777,13 +788,15 @@ class Backlog:
             rest = list(batch.messages)
             batch.messages = iter(rest)
             if rest and not is_allowed(rest[0]):
-                self._queue.discard(batch.priority, batch)
+                self.discard(batch)
                 self.stop_counting(batch, len(rest))
                 self.return_credit(batch, self._failures.refused(batch))
 
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""
         self._tell_senders(self._pressure.free())
+        for batch in self._queue:
+            self._waiting.remove(batch)
         return self._queue.clear()
 
     # -- beyond the limit ----------------------------------------------------------------------------------------------
@@ -817,7 +830,7 @@ class Backlog:
             if victim is not newest:
                 self.return_credit(victim, count)
             if not victim.left:
-                self._queue.discard(victim.priority, victim)
+                self.discard(victim)
             self._failures.overflowed(victim, dropped, is_told=self._overflow is FAIL)
 
     def _victim(self) -> Batch:
@@ -1061,6 +1074,8 @@ class RunningHandlers:
         self.starter, self.alarms = starter, alarms
         self.clock = clock
         self._mailboxes = mailboxes
+        self.waiting: WaitingBatches[Batch] = WaitingBatches()  # for their handlers to begin, or to be read
+        self.starting: Mailbox | None = None  # the last that has begun to call handlers
         self._running: dict[RunningHandler, None] = {}  # in order: a simulation repeats itself
         self._works: dict[tuple[Origin | None, int], RunningHandler] = {}  # a published message may have several more
         self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}  # their requesters want PROGRESS records
@@ -1091,6 +1106,26 @@ class RunningHandlers:
     def find(self, origin: Origin | None, number: int) -> RunningHandler | None:
         """The handler that works on a message, if one has begun and waits."""
         return self._works.get((origin, number))
+
+    def open_among(self, origin: Origin, numbers: range) -> set[int]:
+        """Those of these messages that wait in a mailbox, or whose handlers wait. Not for calls from a handler."""
+        works = self._works
+        found = {number for number in numbers if (origin, number) in works} if works else set()
+        for _, waiting in self.waiting.among(origin, numbers):
+            found.update(waiting)
+        return found
+
+    def place_of(self, origin: Origin, number: int) -> str:
+        """Where a message waits or is being handled, in words; empty for one that is not here."""
+        if (work := self.find(origin, number)) is not None:
+            agent_id = work.message.to_agent
+            return f"being handled by agent {agent_id}{'' if agent_id in self._mailboxes else ', which is closed'}"
+        if self.starting is not None and self.starting.is_starting(origin, number):
+            return f"next for the handler of agent {self.starting.agent_id}"
+        for batch, _ in self.waiting.among(origin, range(number, number + 1)):
+            queued = self._mailboxes[batch.agent_id].backlog.load if batch.agent_id in self._mailboxes else batch.left
+            return f"in the mailbox of agent {batch.agent_id}, where {queued} messages wait"
+        return ""
 
     async def close(self, sparing: asyncio.Task[Any] | None) -> None:
         """Cancel all handlers except that of the task ``sparing``. A second call does not wait for them again."""

@@ -971,23 +971,28 @@ def stream_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Ite
 
 def queued_messages(run: Run, first: int, timestamp: int, origin: Origin) -> Iterator[ReceivedMessage]:
     """The messages of a run to a member of a queue: like messages of a group, but for one agent."""
-    for number, payload in enumerate(run.payloads, first):
-        group, _, content = payload.partition(b"\0")
-        end = 1 + content[0] if content else 0
-        key, content = content[1:end], content[end:]
+    from_agent, to_agent, priority, kind = run.from_agent, run.to_agent, PRIORITIES[run.priority], MessageType.BROADCAST
+    ids, head, group, key = message_ids(origin.id_prefix, first, len(run.payloads)), b"", "", ""
+    for number, payload, message_id in zip(count(first), run.payloads, ids):
+        if not (head and payload.startswith(head)):  # most have the group and the key of the one before
+            name, _, content = payload.partition(b"\0")
+            end = 1 + content[0] if content else 0
+            group, key = name.decode("utf-8", "replace"), content[1:end].decode("utf-8", "replace")
+            head = payload[: len(name) + 1 + end] if 0 < end <= len(content) else b""
+        content = payload[len(head) :] if head else b""
         yield ReceivedMessage(
-            run.from_agent,
-            run.to_agent,
+            from_agent,
+            to_agent,
             content,
-            MessageType.BROADCAST,
+            kind,
             timestamp,
             0,
-            MessagePriority.NORMAL,
-            f"{origin.id_prefix}{number:x}",
+            priority,
+            message_id,
             origin,
             number,
-            _key=key.decode("utf-8", "replace"),
-            _group=group.decode("utf-8", "replace"),
+            _key=key,
+            _group=group,
         )
 
 

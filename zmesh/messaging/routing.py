@@ -174,18 +174,16 @@ class Router:
         """The least busy member of a queue (group, name), except the publisher. Raises ``UnknownAgent``."""
         if not self._alarms.is_stirred:
             self._wake()
-        self.settle()
-        pool = self._pool(queue)
+        if self._sending:
+            self.settle()
+        pool = self._pools.get(queue) or self._pool(queue)
         if pool.candidates is None:
             members = self._registry.members(queue)
             may_hear = self._access.may
             pool.candidates = self._found(one for one in members if may_hear(one[1], Act.SUBSCRIBE, queue[0], one[0]))
-        own = self._runtime.node_id
-        left = [
-            one
-            for one in pool.candidates
-            if one not in excluding and (one.agent_id != from_agent or one.node_id != own)
-        ]
+        left, publisher = pool.candidates, self._destinations.get((from_agent, self._runtime.node_id))
+        if excluding or (publisher is not None and publisher in left):
+            left = [one for one in left if one not in excluding and one is not publisher]
         if not left:
             raise UnknownAgent(f"no member is left in the queue {queue[1]!r} of group {queue[0]!r}")
         return pool.chooser.choose(self._punctual(pool, left) if self.late.nodes else left, Choice.LEAST_OUTSTANDING)

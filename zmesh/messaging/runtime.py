@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
@@ -54,6 +54,7 @@ class NodeRuntime:
         self.tracing = Tracing(node_id)
         self.incidents = incidents
         self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
+        self.on_close: list[Callable[[], None]] = []  # called when the tasks have ended, before the links do
         self.alarms = Alarms(
             loop, self.clock, lambda name, error: self.tasks.failed(name, error, ", and starts again"), pulse_s
         )
@@ -87,6 +88,8 @@ class NodeRuntime:
         """Cancel the background work."""
         await self.tasks.close()
         self.alarms.close()
+        for callback in self.on_close:
+            callback()
 
     # -- reports to the operator ---------------------------------------------------------------------------------------
 

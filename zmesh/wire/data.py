@@ -419,12 +419,14 @@ _NodeName = Annotated[str, Meta(max_length=95)]
 _Detail = Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)]
 # Ids that nodes derive from names, sessions and numbers may be longer than those that users choose.
 _MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
+MAX_ASKED: Final = 4096  # records in one question about outcomes, as many as a frame has
 
 
 class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     """Asks for the outcome of a record of this session, once it has been handled or lost."""
 
     number: _Number
+    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # for so many from ``number`` on; earlier versions ignore it
 
 
 class OutcomeNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
@@ -433,6 +435,7 @@ class OutcomeNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1)
     number: _Number
     outcome: _Word
     detail: _Detail
+    count: Annotated[int, Meta(ge=0, le=MAX_ASKED)] = 0  # it is that of so many; only if the question had a count
 
 
 class RefusalNote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
