@@ -12,11 +12,15 @@ import pytest
 
 from tests.gateway.clients import Client
 from tests.gateway.office import report as durable
+from tests.gateway.press import report as pausing
 from tests.gateway.simulated import at_desk
 from tests.gateway.test_mcp import call_of, told
+from tests.gateway.test_mcp_jobs import with_tasks
 from zmesh import Capability, NetworkError
 from zmesh.gateway import protocol
+from zmesh.gateway.a2a import METHODS
 from zmesh.gateway.assistant import TOOLS
+from zmesh.gateway.mcp import TASK_METHODS
 from zmesh.gateway.rights import LOOK_S, Permit
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.commands import CommandContext
@@ -25,7 +29,7 @@ from zmesh.tools.options import COMMANDS
 
 MOMENT_S = 0.1
 RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")
-RIGHTS += ("offer page", "administer", "ask slower", "ask report")
+RIGHTS += ("offer page", "administer", "ask slower", "ask report", "ask pause")
 OF_DESK = ("offer shout", "read other")
 ANY_TOKEN = ""  # it shows who is in the mesh, or concerns only the caller itself
 FILTERED = "filtered"  # it leaves out the key "door" without the right to read it
@@ -38,6 +42,7 @@ HTTP = {
     "GET /v1/live": (ANY_TOKEN, "..."),
     "GET /v1/functions": (ANY_TOKEN, ""),  # test_functions.py shows what each list leaves out
     "POST /mcp": (ANY_TOKEN, ""),
+    "POST /a2a/{name:path}": (ANY_TOKEN,),  # a door of its own, below
     "GET /mcp": (ANY_TOKEN, "?functions=*..."),
     "POST /v1/request/{to:path}?": ("ask slower", "slower..."),
     "POST /v1/request/{to:path}": ("ask slow", "slow...", "8..."),
@@ -72,6 +77,7 @@ HTTP = {
     "GET /metrics": ("read metrics", ""),
 }
 WITHOUT_TOKEN = {"/", "/health", "/openapi.json", "/.well-known/{rest:path}", "/v1/socket", "/zmesh.js", "/zmesh.d.ts"}
+WITHOUT_TOKEN |= {"/a2a/{name:path}/.well-known/agent-card.json"}  # a token makes it tell more: see A2A
 WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 
@@ -99,6 +105,12 @@ MCP = {
     "describe": ("ask slower", '{"name": "slower"}'),
     "describe?": (ANY_TOKEN, "{}"),
     "call": ("ask slower", '{"name": "slower"}...'),
+    "call?": ("ask report", '{"name": "report", "arguments": {"topic": "tides"}}'),
+    "job": ("ask pause", '{"job": "idle", "wait_s": 60}...', '{"job": "idle", "answer": "7"}'),
+    "job?": (ANY_TOKEN, "{}"),
+    "tasks/get": ("ask report", '{"taskId": "one"}'),
+    "tasks/update": ("ask report", '{"taskId": "one", "inputResponses": {}}'),
+    "tasks/cancel": ("ask report", '{"taskId": "one"}'),
     "ask": ("ask slow", '{"to": "slow", "text": ""}...', '{"to": "8", "text": ""}...'),
     "send": ("ask shout", '{"to": "shout", "text": ""}'),
     "read": (ANY_TOKEN, '{"wait_s": 60}...'),
@@ -107,6 +119,19 @@ MCP = {
     "keys": (FILTERED, "{}"),
     "get": ("read door", '{"key": "door"}'),
     "put": ("write door", '{"key": "door", "text": ""}'),
+}
+
+A2A = {  # a way is the function, and the id of a task
+    "card": ("ask slower", "slower"),
+    "GetExtendedAgentCard": ("ask slower", "slower"),
+    "SendMessage": ("ask slower", "slower..."),
+    "SendMessage?": ("ask report", "report", "report one"),
+    "SendStreamingMessage": ("ask slower", "slower..."),
+    "SendStreamingMessage?": ("ask report", "report"),
+    "ListTasks": ("ask report", "report"),
+    "GetTask": ("ask report", "report one"),
+    "SubscribeToTask": ("ask report", "report one..."),
+    "CancelTask": ("ask report", "report one"),
 }
 
 COMMAND = {
@@ -164,7 +189,8 @@ async def test_every_route_op_tool_and_command_has_its_row(desk):
     assert (inside, {route.path for route in outside}) == (listed(HTTP), WITHOUT_TOKEN)
     ops = {kind.__struct_config__.tag for kind in typing.get_args(protocol.FromClient)}
     assert ops == listed(WEBSOCKET) | WITHIN_SESSION
-    assert set(TOOLS) == listed(MCP)
+    assert {*TOOLS, *TASK_METHODS} == listed(MCP)
+    assert {"card", *METHODS} == listed(A2A)
     assert set(COMMANDS) == listed(COMMAND) | {name for names in OTHER_COMMANDS.values() for name in names.split(", ")}
 
 
@@ -173,7 +199,7 @@ async def test_every_route_op_tool_and_command_has_its_row(desk):
 
 async def over_http(desk, token, name, way, heard, body=b"1234"):
     method, path = name.split(" ")
-    exchange = desk.begin(method, path.partition("{")[0] + way, token, b"{}" if way == "slower" else body)
+    exchange = desk.begin(method, path.partition("{")[0] + way, token, b"{}" if way == "slower" else body, Host="desk")
     try:
         while True:
             heard.append((await exchange.heard.get()).get("body", b"").decode())
@@ -193,7 +219,18 @@ async def over_websocket(desk, token, name, way, heard):
 
 
 async def over_mcp(desk, token, name, way, heard):
-    await over_http(desk, token, "POST /mcp", "", heard, call_of(name.removesuffix("?"), **json.loads(way)))
+    request_of = with_tasks if name in TASK_METHODS else call_of
+    await over_http(desk, token, "POST /mcp", "", heard, request_of(name.removesuffix("?"), **json.loads(way)))
+
+
+async def over_a2a(desk, token, name, way, heard):
+    function, _, task = way.partition(" ")
+    if name == "card":
+        await over_http(desk, token, "GET /a2a/", f"{function}/.well-known/agent-card.json", heard)
+        return
+    params = {"id": task, "message": {"messageId": "m", "role": 1, "taskId": task, "parts": [{"text": "tides"}]}}
+    body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": name.removesuffix("?"), "params": params})
+    await over_http(desk, token, "POST /a2a/", f"{function}/", heard, body.encode())
 
 
 async def by_command(desk, _token, name, way, heard):
@@ -213,6 +250,7 @@ async def by_command(desk, _token, name, way, heard):
 
 
 DOORS = {"http": (HTTP, over_http), "websocket": (WEBSOCKET, over_websocket), "mcp": (MCP, over_mcp)}
+DOORS |= {"a2a": (A2A, over_a2a)}
 ALL_DOORS = DOORS | {"command": (COMMAND, by_command)}
 
 
@@ -268,7 +306,7 @@ def without(right):
 
 
 async def prepare(desk):
-    """Agent 8 and a function never answer, and anna has a job. Returns a function that counts running handlers."""
+    """Agent 8 and a function never answer, and anna has two jobs. Returns a function that counts running handlers."""
     running = []
 
     async def slow(_):
@@ -286,6 +324,8 @@ async def prepare(desk):
     await desk.network.serve(slower)
     await desk.network.serve(durable)
     await desk.network.jobs.spawn("report", b'{"topic": "tides"}', job_id="anna:one", owner="anna")
+    await desk.network.serve(pausing, name="pause")
+    await desk.network.jobs.spawn("pause", b'{"topic": "", "pause_s": 9000}', job_id="anna:idle", owner="anna")
     await desk.network.state.put("door", b"1234")
     await desk.network.state.strong("door").put(b"1234")
     return running.__len__

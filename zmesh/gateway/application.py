@@ -40,7 +40,7 @@ from zmesh import (
     UsageError,
     WrongJobState,
 )
-from zmesh.gateway import job_api, mcp_http, page, rest, websocket
+from zmesh.gateway import a2a, job_api, mcp_http, page, rest, websocket
 from zmesh.gateway.access import Gateway, NoSuchKey, gateway_of
 from zmesh.gateway.functions import problem_of
 from zmesh.gateway.limits import Limits, TooMuch
@@ -48,7 +48,7 @@ from zmesh.gateway.operations import OPERATIONS
 from zmesh.gateway.rights import NotLetIn, Permit
 from zmesh.gateway.state import ValueChanged
 
-ROUTES: Final = (rest, job_api, mcp_http, page, websocket)  # modules with lists ``routes`` and ``open_routes``
+ROUTES: Final = (rest, job_api, mcp_http, a2a, page, websocket)  # modules with lists ``routes`` and ``open_routes``
 PREFLIGHT_S: Final = 600  # how long browsers cache the permissions of pages from other origins
 CLIENT_HAS_GONE: Final = 499  # not a standard status; the client has disconnected, and does not read it
 

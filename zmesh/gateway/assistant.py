@@ -22,7 +22,8 @@ import msgspec
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UsageError
 from zmesh.gateway.function_tools import as_tools, described_tool, progress_to, result_of, structured, summary_of
 from zmesh.gateway.functions import about, chosen, function_named, functions_for, is_hidden, with_nearest
-from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult
+from zmesh.gateway.job_tools import AssistantJobs
+from zmesh.gateway.mcp import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
 from zmesh.gateway.memberships import OFFER, GroupPaused, Memberships
 from zmesh.gateway.nesting import for_json
 from zmesh.gateway.rights import Door, Permit, Rights
@@ -237,6 +238,8 @@ _FROM_0: Final = msgspec.Meta(ge=0)
 # By annotation: the schema for 'tools/list', the type for validation, and its name for people.
 _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
     "str": ({"type": "string"}, str, "a text"),
+    "str | None": ({"type": "string"}, str, "a text"),
+    "bool": ({"type": "boolean"}, bool, "true or false"),
     "float": ({"type": "number", "minimum": 0}, Annotated[float, _FROM_0], "a number from 0"),
     "int": ({"type": "integer"}, Annotated[int, _FROM_0], "a whole number from 0"),
     "int | None": ({"type": "integer", "minimum": 0}, Annotated[int, _FROM_0], "a whole number from 0"),
@@ -248,9 +251,13 @@ _WORDS: Final = {
     "name": "the name of a function",
     "arguments": "the function's arguments by name, as 'describe' shows them",
     "timeout_s": f"how long to wait for the answer, in seconds; {MOST_WAIT_S:g} at most",
-    "wait_s": f"how long to wait if there is no message yet, in seconds; {MOST_WAIT_S:g} at most",
+    "wait_s": f"how long to wait if there is nothing yet, in seconds; {MOST_WAIT_S:g} at most",
     "seen": "the number of the last message that you got, or 0: later ones are returned again if they were lost",
     "message": "the number of the message, as 'read' returned it",
+    "job": "the id of a job; without it, your newest jobs are listed",
+    "answer": "the answer to the job's question: a text, or JSON that fits the question's schema",
+    "question_id": "of the question that you answer, so that no later one gets the answer",
+    "cancel": "true ends the job",
     "group": "a name with dots, such as team.backend",
     "key": "the name of the value",
     "prefix": "only keys that begin with this",
@@ -301,27 +308,40 @@ class Assistant:
         arguments = _checked(call.name, run, call.arguments)
         async with self._permitted(call):
             result = await run(self, **arguments)
+        if isinstance(result, ToolResult):
+            return self._with_news(result)
         told: dict[str, object] = result.fields if isinstance(result, _Told) else {"result": result}
         if isinstance(result, list) and len(result) > MOST_LISTED:
             told = {"result": result[:MOST_LISTED], "not_listed": len(result) - MOST_LISTED}
         told |= self._news()
         if run is Assistant.who and self._here[0].is_alone:
             told["note"] = ALONE
-        return ToolResult([_as_text(told)])
+        return ToolResult([as_text(told)])
 
     async def _run_function(self, call: ToolRequest) -> ToolResult:
-        """The result is the function's alone. What zmesh has to say is a second text."""
         found: dict[str, FunctionInfo] = {}
         if call.functions:
             async with self._permitted(call):
                 found = await self._function_tools(call.functions)
                 if (info := found.get(call.name)) is not None:
                     self._rights.check("ask", info.name)
+                    if info.durable:
+                        return self._with_news(await AssistantJobs(self._rights).start(info, call.arguments, call))
                     result = await result_of(self._rights, self._here[1], info, call.arguments, call, MOST_WAIT_S)
-                    content, news = structured(info, result), self._news()
-                    return ToolResult([_as_text(content), *([_as_text(news)] if news else [])], content)
+                    content = structured(info, result)
+                    return self._with_news(ToolResult([as_text(content)], content))
         known = ", ".join([*list(found)[:MOST_LISTED], *TOOLS])
         raise RpcError(INVALID_PARAMS, f"there is no tool {call.name!r:.80}; there are {known}")
+
+    def _with_news(self, result: ToolResult) -> ToolResult:
+        """The result is the function's alone. What zmesh has to say is a second text."""
+        news = self._news()
+        return msgspec.structs.replace(result, texts=[*result.texts, as_text(news)]) if news else result
+
+    async def serve_task(self, call: ToolRequest) -> dict[str, object]:
+        """Serve a request about a task once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
+        async with self._permitted(call):
+            return await AssistantJobs(self._rights).serve_task(call.name, call.arguments)
 
     @contextlib.asynccontextmanager
     async def _permitted(self, call: ToolRequest) -> AsyncIterator[None]:
@@ -459,10 +479,33 @@ class Assistant:
     async def call(
         self, name: str, arguments: dict[str, Any] | None = None, timeout_s: float = DEFAULT_TIMEOUT_S
     ) -> object:
-        """Call a function that 'describe' lists, and wait for its result. Of a stream you get the list of its items."""
+        """Call a function that 'describe' lists, and wait for its result. Of a stream you get the list of its items.
+        A durable function starts a job: if you get its id, follow it with 'job'.
+        """
         info, limit_s = await function_named(self._rights, name), min(timeout_s, MOST_WAIT_S)
+        if info.durable:
+            return await AssistantJobs(self._rights).start(info, arguments or {}, _call.get())
         result = await result_of(self._rights, self._here[1], info, arguments or {}, _call.get(), limit_s)
         return _Told({"result": result})
+
+    @tool
+    async def job(
+        self,
+        job: str = "",
+        wait_s: float = 0.0,
+        answer: str | None = None,
+        question_id: str = "",
+        cancel: bool = False,
+    ) -> object:
+        """Show a job's progress, question, result or error; or answer its question, or cancel it. With wait_s, wait
+        until it has ended or asks. Jobs go on while you are away.
+        """
+        jobs = AssistantJobs(self._rights)
+        if job:
+            return _Told(await jobs.use(job, min(wait_s, MOST_WAIT_S), answer, question_id, cancel=cancel))
+        if cancel or answer is not None:
+            raise UsageError("name the job: without arguments, this tool lists yours")
+        return await jobs.newest()
 
     @tool
     async def ask(self, to: str, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
@@ -561,10 +604,6 @@ def group_to_hear(group: str) -> str:
     return checked_group(group)
 
 
-def _as_text(told: object) -> str:
-    return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
-
-
 def _readable(value: object) -> object:
     return value.decode(errors="backslashreplace") if isinstance(value, bytes) else for_json(value)
 
@@ -603,10 +642,12 @@ def _checked(name: str, run: Run, given: dict[str, Any]) -> dict[str, Any]:
 
 
 def _converted(name: str, parameter: inspect.Parameter, value: object) -> object:
-    if parameter.name == "to" and isinstance(value, int):
+    if parameter.name in ("to", "job", "question_id") and isinstance(value, int):
         return str(value)
     _, kind, wanted = _KINDS[parameter.annotation]
     try:
+        if parameter.name == "answer" and not isinstance(value, str):
+            return msgspec.json.encode(value).decode()
         if parameter.name == "arguments" and isinstance(value, str):
             return msgspec.json.decode(value, type=kind)
         return msgspec.convert(value, kind, strict=False)

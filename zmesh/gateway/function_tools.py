@@ -29,6 +29,9 @@ MOST_COLLECTED_BYTES: Final = 1024 * 1024  # of a stream, whose items an assista
 MOST_SHOWN_CHARS: Final = 4000  # of the items that came before a failure
 MOST_SUMMARY_CHARS: Final = 300
 ITEMS_TOLD_S: Final = 0.25  # between two notifications about the items of a stream
+STARTS_JOB: Final = (
+    "Each call starts a job. If you get its id, follow it with the tool 'job', and do not call this again."
+)
 
 
 def patterns_in(text: str) -> list[str]:
@@ -64,12 +67,16 @@ def _is_wrapped(info: FunctionInfo) -> bool:
 def described_tool(name: str, info: FunctionInfo) -> dict[str, object]:
     """A function in the format of ``tools/list``."""
     result: dict[str, Any] = {"type": "array", "items": info.result} if info.stream else info.result
-    if _is_wrapped(info):
+    text = info.description or f"Call the function {info.name}."
+    if info.durable:  # a task ends with the result, and a client without tasks gets the id
+        result = {"type": "object", "properties": {"result": result, "job": {"type": "string"}}}
+        text = f"{text}\n\n{STARTS_JOB}"
+    elif _is_wrapped(info):
         result = {"type": "object", "properties": {"result": result}, "required": ["result"]}
     return {
         "name": name,
         "title": info.name,
-        "description": info.description or f"Call the function {info.name}.",
+        "description": text,
         "inputSchema": {**info.arguments, "type": "object"},
         "outputSchema": result,
     }
@@ -82,7 +89,7 @@ def summary_of(info: FunctionInfo) -> dict[str, object]:
         "name": info.name,
         "takes": list(info.arguments.get("properties", ())),
         "description": text[:MOST_SUMMARY_CHARS],
-    }
+    } | ({"starts_job": True} if info.durable else {})
 
 
 def structured(info: FunctionInfo, result: object) -> object:
@@ -98,7 +105,7 @@ async def result_of(
     loop, told_at, size = asyncio.get_running_loop(), -inf, 0
     found: list[msgspec.Raw] = []
     hear = progress_to(call, steps)
-    values = values_of(agent, to, info, _encoded(info, arguments), hear, timeout_s=timeout_s)
+    values = values_of(agent, to, info, encoded_arguments(info, arguments), hear, timeout_s=timeout_s)
     try:
         with with_nearest(rights, to):
             async with contextlib.aclosing(values):
@@ -112,7 +119,7 @@ async def result_of(
     except Refused:
         raise
     except NetworkError as error:
-        raise NetworkError(_explained(info, error, found)) from None
+        raise NetworkError(explained_call(info, error, found)) from None
     return found if info.stream else found[0]
 
 
@@ -122,14 +129,14 @@ def progress_to(call: ToolRequest, steps: Iterable[int]) -> Callable[[Progress],
     return lambda progress: call.progress(next(numbers), progress.text or f"{progress.fraction or 0:.0%}")
 
 
-def _encoded(info: FunctionInfo, arguments: object) -> bytes:
+def encoded_arguments(info: FunctionInfo, arguments: object) -> bytes:
     try:
         return msgspec.json.encode(arguments)
     except RecursionError:
         raise InvalidArguments(f"{info.name}: the arguments are {TOO_DEEP}") from None
 
 
-def _explained(info: FunctionInfo, error: NetworkError, items: list[msgspec.Raw]) -> str:
+def explained_call(info: FunctionInfo, error: NetworkError, items: Sequence[msgspec.Raw] = ()) -> str:
     """What a model needs to decide whether to call again, and how."""
     text = problem_of(error).text
     if isinstance(error, InvalidArguments):

@@ -31,6 +31,8 @@ CAPABILITIES: Final = "io.modelcontextprotocol/clientCapabilities"
 TRACE_FIELDS: Final = ("traceparent", "tracestate", "baggage")  # of ``_meta``
 SERVER: Final = "io.modelcontextprotocol/serverInfo"
 SUBSCRIPTION: Final = "io.modelcontextprotocol/subscriptionId"
+TASKS: Final = "io.modelcontextprotocol/tasks"  # the extension by which a client follows a job
+TASK_METHODS: Final = ("tasks/get", "tasks/update", "tasks/cancel")
 LISTEN: Final = "subscriptions/listen"
 LIST_CHANGED: Final[dict[str, object]] = {"jsonrpc": "2.0", "method": "notifications/tools/list_changed"}
 LOOK_AGAIN_S: Final = 1.0  # at the tools of a client that wants to hear of changes; its rights can change them too
@@ -40,7 +42,7 @@ INSTRUCTIONS: Final = (
     "there with 'who', and read your messages now and then: others may wait for your answer."
 )
 NOT_JSON, INVALID_REQUEST, UNKNOWN_METHOD, INVALID_PARAMS, INTERNAL_ERROR = -32700, -32600, -32601, -32602, -32603
-UNSUPPORTED_VERSION: Final = -32022
+MISSING_CAPABILITY, UNSUPPORTED_VERSION = -32021, -32022
 
 Id = str | int | float
 Message = dict[str, Any]  # a request or a notification of the assistant
@@ -58,6 +60,7 @@ class ToolRequest(msgspec.Struct, frozen=True, eq=False):
     trace_headers: dict[str, str]
     began: float  # by the loop's clock; minus infinity in a batch, whose answers wait for each other
     functions: Sequence[str] = ()  # the names and patterns of those that this client has as tools
+    takes_tasks: bool = False  # whether the answer may be a task
 
 
 class ToolResult(msgspec.Struct, frozen=True):
@@ -65,6 +68,8 @@ class ToolResult(msgspec.Struct, frozen=True):
 
     texts: list[str]
     structured: object = None  # of a tool with an ``outputSchema``
+    task: dict[str, object] | None = None  # in place of a result
+    is_error: bool = False
 
 
 class Toolbox(Protocol):
@@ -77,6 +82,9 @@ class Toolbox(Protocol):
 
     async def run(self, call: ToolRequest) -> ToolResult:
         """Run a tool. Raises ``NetworkError``, ``RpcError``."""
+
+    async def serve_task(self, call: ToolRequest) -> dict[str, object]:
+        """Serve one of ``TASK_METHODS``, which is the name of the call. Raises ``NetworkError``, ``RpcError``."""
 
 
 class RpcError(Exception):
@@ -174,7 +182,15 @@ def check(message: Message, version: str = "") -> bool:
         raise RpcError(UNKNOWN_METHOD, f"the version {CURRENT} has no method {method!r}: call server/discover")
     if version in ("", CURRENT) and not (VERSION in meta and isinstance(meta.get(CAPABILITIES), dict)):
         raise RpcError(INVALID_PARAMS, f"a request of {CURRENT} has {VERSION} and {CAPABILITIES} in its _meta")
+    is_for_tasks = method == LISTEN and "taskIds" in _object_in(message["params"], "notifications")
+    if (is_for_tasks or method in TASK_METHODS) and not _has_tasks(message):
+        text = f"{method} needs the extension {TASKS} among the client's capabilities: or use the tool 'job'"
+        raise RpcError(MISSING_CAPABILITY, text, {"requiredCapabilities": {"extensions": {TASKS: {}}}})
     return True
+
+
+def _has_tasks(message: Message) -> bool:
+    return TASKS in _object_in(_object_in(meta_of(message), CAPABILITIES), "extensions")
 
 
 async def respond(
@@ -205,7 +221,8 @@ async def _result(
     toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str], *, is_current: bool
 ) -> dict[str, object]:
     method = message["method"]
-    able = {"capabilities": {"tools": {"listChanged": True} if functions else {}}, "instructions": INSTRUCTIONS}
+    tools = {"tools": {"listChanged": True} if functions else {}}
+    able = {"capabilities": tools | ({"extensions": {TASKS: {}}} if is_current else {}), "instructions": INSTRUCTIONS}
     lasting = {"ttlMs": 0, "cacheScope": "private"}
     if method == "server/discover":
         return {"resultType": "complete", "supportedVersions": SUPPORTED, **able, **lasting, "_meta": {SERVER: ABOUT}}
@@ -218,7 +235,10 @@ async def _result(
     if method == "tools/list":
         return {"tools": list(await toolbox.described(functions)), **(lasting if is_current else {})}
     if method == "tools/call":
-        return await _call(toolbox, message, notify, functions)
+        return await _call(toolbox, message, notify, functions, takes_tasks=is_current and _has_tasks(message))
+    if method in TASK_METHODS and is_current:
+        call = ToolRequest(method, message["params"], message, lambda *_: None, _trace_headers(message), -inf)
+        return await toolbox.serve_task(call)
     if method == LISTEN and is_current and functions:
         return await _listen(toolbox, message, notify, functions)
     raise RpcError(UNKNOWN_METHOD, f"there is no method {method!r:.80} here")
@@ -247,7 +267,9 @@ async def _listen(toolbox: Toolbox, message: Message, notify: Notify, functions:
     return tagged
 
 
-async def _call(toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str]) -> dict[str, object]:
+async def _call(
+    toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str], *, takes_tasks: bool
+) -> dict[str, object]:
     """Run a tool, and return its text. Its error is returned as text too, so that the assistant can react to it."""
     params, meta = message["params"], meta_of(message)
     token = _id_in(meta, "progressToken")
@@ -260,11 +282,26 @@ async def _call(toolbox: Toolbox, message: Message, notify: Notify, functions: S
     name, arguments = params.get("name"), params.get("arguments") or {}
     if not isinstance(name, str) or not isinstance(arguments, dict):
         raise RpcError(INVALID_PARAMS, "a call has the name of a tool, and an object of arguments")
-    headers = {field: meta[field] for field in TRACE_FIELDS if isinstance(meta.get(field), str)}
     began = -inf if message.get("is_batched") else asyncio.get_running_loop().time()
+    call = ToolRequest(name, arguments, message, report, _trace_headers(message), began, functions, takes_tasks)
     try:
-        result = await toolbox.run(ToolRequest(name, arguments, message, report, headers, began, functions))
+        result = await toolbox.run(call)
     except NetworkError as error:
-        return {"content": [{"type": "text", "text": str(error)}], "isError": True}
-    told = {"content": [{"type": "text", "text": text} for text in result.texts], "isError": False}
+        result = ToolResult([str(error)], is_error=True)
+    return tool_outcome(result) if result.task is None else {"resultType": "task", **result.task}
+
+
+def _trace_headers(message: Message) -> dict[str, str]:
+    meta = meta_of(message)
+    return {field: meta[field] for field in TRACE_FIELDS if isinstance(meta.get(field), str)}
+
+
+def as_text(told: object) -> str:
+    """A value as JSON for a model to read."""
+    return msgspec.json.format(msgspec.json.encode(told), indent=0).decode()
+
+
+def tool_outcome(result: ToolResult) -> dict[str, object]:
+    """A result in the format of ``tools/call``."""
+    told = {"content": [{"type": "text", "text": text} for text in result.texts], "isError": result.is_error}
     return told if result.structured is None else told | {"structuredContent": result.structured}

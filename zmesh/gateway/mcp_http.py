@@ -27,6 +27,7 @@ from zmesh.gateway.function_tools import patterns_in
 from zmesh.gateway.mcp import (
     CURRENT,
     LISTEN,
+    TASK_METHODS,
     UNKNOWN_METHOD,
     VERSION,
     WITH_BATCHES,
@@ -243,6 +244,8 @@ def _check_headers(request: Request, message: Message, version: str) -> None:
     said = {"mcp-protocol-version": meta_of(message).get(VERSION, version), "mcp-method": message["method"]}
     if message["method"] == "tools/call":
         said["mcp-name"] = message["params"].get("name")
+    elif message["method"] in TASK_METHODS:
+        said["mcp-name"] = message["params"].get("taskId", "")
     for header, value in said.items():
         if _decoded(request.headers.get(header, "")) != value:
             raise RpcError(WRONG_HEADER, f"the header {header} does not match the message")

@@ -153,7 +153,10 @@ class Ledger:
         return len(self._workers)
 
     def _note_workers(self, items: Sequence[KeyValue]) -> None:
+        had_workers = bool(self._workers)
         self._workers = frozenset(each.key.removeprefix(self.keys.worker) for each in items)
+        if had_workers != bool(self._workers) and self._is_fed:
+            self._ring_all()
 
     @property
     def obstacle(self) -> str:
@@ -258,8 +261,6 @@ class Ledger:
         with suppress(NetworkError):  # an absent store has an incident of its own
             await self.count_workers()
         incidents = self.runtime.incidents
-        if bool(self.obstacle) != (self.function in incidents.sources(IncidentKind.JOBS_WAITING)):
-            self._ring_all()
         if self.obstacle and self._waiters:
             incidents.begin(IncidentKind.JOBS_WAITING, source=self.function, reason=self.obstacle)
         else:
@@ -279,6 +280,7 @@ class Ledger:
         for each in news:
             for waiter in self._waiters.get(each.key, ()):
                 waiter.item = each
+                waiter.must_read |= not self._workers  # a job that moves may have found its first worker
                 waiter.bell.set()
 
     def _fail_all(self, error: NetworkError) -> None:
