@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 import zmesh.security
-from zmesh.errors import HandlerFailed, InvalidArguments, PeerError, RequestTimeout, UnknownAgent, UsageError
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    PeerError,
+    RequestTimeout,
+    UnknownAgent,
+    UnknownFunction,
+    UsageError,
+)
 from zmesh.gateway.jobs import OutsiderJobs
 from zmesh.model import Capability, Choice
 from zmesh.tools.commands import CommandContext
@@ -117,13 +125,29 @@ async def _spawn(
     job_id: str | None,
 ) -> Reports:
     """Only the id goes to standard output, for scripts."""
-    info = await _described(context, name)
-    arguments = msgspec.json.encode(arguments_of(name, info.arguments, assignments, files))
-    job = await OutsiderJobs(context.rights).spawn(name, arguments, job_id=job_id)
+    jobs = OutsiderJobs(context.rights)
+    try:
+        schema: Schema = (await _described(context, name)).arguments
+    except UnknownFunction:
+        if name not in [each.function for each in await jobs.counts()]:
+            raise
+        schema = _without_worker(name, assignments)
+        line = f"no worker of {name!r} runs: the job waits for one, which checks the arguments then"
+        yield Report("", [line], beside_output=True, is_for_logs=True)
+    arguments = msgspec.json.encode(arguments_of(name, schema, assignments, files))
+    job = await jobs.spawn(name, arguments, job_id=job_id)
     state = job.found.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:
         yield Report("", [f"a job with this id was started before, and is {state}"], beside_output=True)
+
+
+def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:
+    """Only workers know the parameters. So each word names its own, and counts as for one without an annotation."""
+    if not all(each.name for each in assignments):
+        raise UsageError(f"no worker of {name!r} runs to name its parameters: start one, or write each as NAME=VALUE")
+    names = (each.name.partition(".")[0].replace("-", "_") for each in assignments)
+    return {"type": "object", "properties": {each: {} for each in names}}
 
 
 async def _described(context: CommandContext, name: str) -> FunctionInfo:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled")  # 'zmesh --help' has no JobState
 LISTED: Final = 20
 PAGE: Final = 1000  # jobs that are read at once
+SHORT_S: Final = 100.0  # a longer step is shown in hours, minutes and seconds
 NOTE_CHARACTERS: Final = 60  # of a question or an error in a list
 ANSWER: Final = "answer"
 
@@ -47,7 +49,12 @@ async def _jobs(context: CommandContext) -> OutsiderJobs:
 
 
 async def _job(context: CommandContext, job_id: str, function: str | None) -> OutsiderJob:
-    return await (await _jobs(context)).job(job_id, function)
+    try:
+        return await (await _jobs(context)).job(job_id, function)
+    except UsageError as error:
+        if str(error).endswith("name the function too"):
+            raise UsageError(f"{error}, with --function NAME") from None
+        raise
 
 
 @network_command(
@@ -169,7 +176,7 @@ def _facts(status: JobStatus) -> dict[str, str]:
 
 def _step_row(step: JobStep) -> list[str]:
     took_s = max(0, step.ended_ms - step.began_ms) / 1000
-    took = f"{took_s:,.{3 if took_s < 10 else 0}f} s"
+    took = f"{took_s:.3f} s" if took_s < SHORT_S else str(timedelta(seconds=round(took_s)))
     return [clock_time(step.began_ms), step.kind, clean(step.name)[:NOTE_CHARACTERS], step.node, took]
 
 

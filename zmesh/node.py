@@ -457,6 +457,8 @@ class Node:
             is_in_minority=status.has_majority is False,
             lost_superseded=plane.runtime.losses.ledger.counts[LossCause.SUPERSEDED],
             lost_too_large=plane.runtime.losses.ledger.counts[LossCause.TOO_LARGE],
+            jobs_done=plane.runtime.ended_jobs["done"],
+            jobs_failed=plane.runtime.ended_jobs["failed"],
         )
 
     async def ping(self, node_id: str, timeout_s: float) -> float:

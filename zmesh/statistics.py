@@ -168,6 +168,8 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     audit_unsigned_s: int = 0  # the age of this node's oldest entry in the audit log that no other node has signed
     lost_superseded: int = 0  # replaced by a newer one, for a member of a group that wants only the newest
     lost_too_large: int = 0  # published, and larger than a subscribed node takes
+    jobs_done: int = 0  # jobs that have returned on this node
+    jobs_failed: int = 0  # jobs that have failed on this node, after all their retries
 
 
 # A superseded message is dropped at its receiver's wish, and is no sign of a fault.

@@ -97,6 +97,8 @@ async def test_each_way_in_which_a_job_goes_wrong_has_its_status(desk):
     ):
         found, answer = await anna(method, path, body)
         assert (found, answer.get("error")) == (status, error), (path, answer)
+    counted = samples((await desk.call("GET", "/metrics", anna.token))[1])
+    assert (counted["zmesh_jobs_done_total"], counted["zmesh_jobs_failed_total"]) == (1, 1)
 
 
 @at_desk
@@ -172,3 +174,7 @@ async def test_metrics_and_the_doctor_name_jobs_that_no_worker_can_take(desk):
         assert lines.count("!!  no worker can take the 1 open job of report") == without
         await served.close()
         await asyncio.sleep(5.0)
+    assert "NAME=VALUE" in (await run_line(context, "call --spawn report tides")).lines[0]
+    await run_line(context, "call report topic=007 --id later")
+    assert await anna("GET", "jobs/report/later/arguments") == (200, {"topic": "007"})
+    assert "no worker takes" in (await run_line(context, "jobs show later")).lines[3]

@@ -47,7 +47,7 @@ FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
     "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most of them are sent again."),
 }
-COUNTERS: Final = (*Counters.__struct_fields__, "lost_superseded", "lost_too_large")
+COUNTERS: Final = (*Counters.__struct_fields__, "lost_superseded", "lost_too_large", "jobs_done", "jobs_failed")
 BYTES: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}  # the unit goes last
 GAUGES: Final[Mapping[str, str]] = {
     "handlers_running": "Handlers that have begun and not returned.",

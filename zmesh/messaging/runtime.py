@@ -49,6 +49,7 @@ class NodeRuntime:
         self.sealer = sealer
         self.least_wait_s = least_wait_s
         self.statistics = Counters()
+        self.ended_jobs = {"done": 0, "failed": 0}  # by the workers of this node
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
         self.tracing = Tracing(node_id)

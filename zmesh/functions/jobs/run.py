@@ -231,6 +231,7 @@ class Run(Call):
         done = await self._settle(*self._keys.ending(self.job_id, record, size, has_data=has_data), *writes)
         if done.succeeded:
             self._ledger.archive.note_end(done, size)
+            self._runtime.ended_jobs[record.state] += 1
         return done.succeeded
 
     async def _give_back(self, record: Record) -> None:
