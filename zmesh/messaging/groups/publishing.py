@@ -94,6 +94,7 @@ ROOM_INTERVAL_S: Final = 0.1  # between two searches for unused groups, when the
 SUBSCRIBE_TIMEOUT_S: Final = 2.0  # many round trips and handshakes
 FIRST_TIMEOUT_S: Final = 10.0  # with more than a few members, all must first get the announcement and connect
 FEW_MEMBERS: Final = 8  # so many subscribe to each other at once, which spares their first publication that wait
+LOOK_S: Final = 0.05  # between two looks at reminders and repeated requests, which wait 0.2 s or more
 PAUSE_S: Final = 0.002  # a publisher that never has to wait lets the loop run this often, if viewers depend on that
 PAUSE_TURNS: Final = 4  # to read their requests, choose a round, start its task, and send it
 QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
@@ -192,8 +193,9 @@ class Groups:
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
         plane.dispatcher.register_topic_notes(self._receive_notes)
-        for look in (self.publisher.tick, self.subscriptions.tick, self.trees.tick):
-            runtime.alarms.add(look)
+        runtime.alarms.add(self.publisher.tick, LOOK_S)
+        runtime.alarms.add(self.subscriptions.tick, LOOK_S)
+        runtime.alarms.add(self.trees.tick)
         plane.message_reports.topics.append(self._report_of)
         links.on_connected.append(self.subscriptions.reconnected)
         links.on_renewed += self.subscriptions.renew, self.trees.greet_again

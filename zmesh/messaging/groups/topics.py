@@ -87,6 +87,11 @@ MAX_PATTERNS_PER_NODE: Final = 1_000  # each is matched with every new name, and
 MANY_TOPICS: Final = (
     8  # with frames in one turn of the loop: then a packet for each costs more than copying them into one
 )
+# After a frame that so many messages have filled, the next may be larger: each frame wakes every subscriber, whose
+# caches are cold. Eight frames fill the usual window, and the large slots of the shared memory.
+BURST_MESSAGES: Final = 256
+BURST_FRAMES: Final = 8
+MAX_BURST_BYTES: Final = 512 * 1024
 URGENT_FRAME_BYTES: Final = 1024  # the least that a frame counts in the reserve of urgent ones, so that they are few
 
 
@@ -231,7 +236,7 @@ class PublishedTopic(SendQueue):
         self, from_agent: int, payload: bytes, key: str = "", priority: int = NORMAL, trace: TraceHeaders | None = None
     ) -> int:
         """Number a message and add it to the next frame. Returns the number."""
-        if priority != self._priority or len(payload) > LAST_CHUNK_BYTES:
+        if priority != self._priority or len(payload) > MAX_BURST_BYTES:
             self.flush()
             self._priority = priority
         runs = self._runs
@@ -248,7 +253,7 @@ class PublishedTopic(SendQueue):
         number = self._next
         self._next = number + 1
         self.budget = budget = self.budget - len(payload) - RECORD_OVERHEAD_BYTES - len(key)
-        if self._base - budget > FRAME_BYTES:
+        if self._base - budget > self.frame_bytes:
             self.flush()
         return number
 
@@ -357,7 +362,7 @@ class PublishedTopic(SendQueue):
 
     def _refill(self) -> None:
         credit = self._credit
-        self._base = self.budget = credit if credit < FRAME_BYTES else FRAME_BYTES
+        self._base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
         if self._receipts.waiting or (self._ticket and self._waiters):  # without a ticket, no sender has ever waited
             self.update_room()
 
@@ -368,7 +373,7 @@ class PublishedTopic(SendQueue):
         else:
             self._parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
             self.skip_too_large(node_id, position)
-        if self._base < FRAME_BYTES or self._ticket or self._receipts.waiting:
+        if self._base < self.frame_bytes or self._ticket or self._receipts.waiting:
             self.update_room()
 
     def _send(self) -> PublishedMessages | None:
@@ -387,6 +392,7 @@ class PublishedTopic(SendQueue):
             self._last_urgent = first, first if frame.priority > HIGH else self._last_urgent[1]
             self._overdrawn_bytes += max(size, URGENT_FRAME_BYTES)
         statistics.messages_published += count
+        self.frame_bytes = self._burst_bytes if self.budget <= 0 and count >= BURST_MESSAGES else FRAME_BYTES
         now = runtime.clock()
         direct = machine.published(now, count, data)
         parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
@@ -404,6 +410,10 @@ class PublishedTopic(SendQueue):
         if group is None:
             self._push(count, data)
         return frame
+
+    @property
+    def _burst_bytes(self) -> int:
+        return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
 
     def _tell_others(self, group: str, frame: PublishedMessages) -> None:
         """Show a group's frame to subscribers by pattern, to the retention, and to viewers."""
@@ -624,6 +634,10 @@ class BroadcastTopic(PublishedTopic):
     @property
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers or self._trees.is_on
+
+    @property
+    def _burst_bytes(self) -> int:
+        return FRAME_BYTES if self._trees.is_on else super()._burst_bytes  # each hop of a tree waits for a whole frame
 
     def _push(self, count: int, data: bytes) -> None:
         self._trees.publish(count, data)
