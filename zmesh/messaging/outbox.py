@@ -528,7 +528,8 @@ class Outbox(SendQueue):
     def take_runs(self) -> list[Run]:
         """Return the runs that were appended since the last call."""
         if self._open_route is not None:
-            self._open_route.payloads = self._open_route = None
+            self._open_route.payloads = None
+            self._open_route = None
         elif self._gathered:
             self._number_gathered()
         runs, self.runs = self.runs, []

@@ -291,7 +291,8 @@ def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
     if frame.flags or not runs or not frame.first or frame.bundle is not None:
         _check_header(frame)
     for run in runs:
-        if not run.payloads or run.part is not None or not (run.ids is run.timestamps is run.parents is None):
+        is_plain = run.part is None and run.ids is None and run.timestamps is None and run.parents is None
+        if not (is_plain and run.payloads):
             _check_columns(run, len(runs))
         if run.correlations is not None or _HAS_CORRELATIONS[run.kind]:
             _check_correlations(run)
