@@ -354,13 +354,19 @@ UNITS = {
     "fast_oldest_ms": "ms",
     "slow_oldest_ms": "ms",
     "kills": "",
+    "jobs_per_second": "1/s",
+    "stored_p50_us": "us",
+    "cpu_us_per_step": "us",
+    "cpu_us_per_job": "us",
+    "store_megabytes": "MB",
+    "worker_megabytes": "MB",
     "kib_exchanged": "KiB",
     "synchronised_s": "s",
     "since_it_goes_on_s": "s",
     "bytes_per_key": "B",
     "megabytes_grown": "MB",
 }
-RATIO_METRICS = ("messages_per_second", "requests_per_second", "p50_us", "p99_us")
+RATIO_METRICS = ("jobs_per_second", "messages_per_second", "requests_per_second", "p50_us", "p99_us")
 
 Measured = Mapping[str, float]
 
