@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from zmesh.core.delivery import PROBE_WAIT
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import Carrier
 from zmesh.messaging.dispatcher import RecordDispatcher
@@ -64,8 +65,9 @@ class DataPlane:
         self.local = LocalOutbox(self.runtime, self.dispatcher)  # what agents of this node send to each other
         self.message_reports = MessageReports(self.runtime, self.dispatcher, self.links, self.local)
         self._inbound = carrier.new_inbound(self.links)
-        for look in (self.requests.expire, self.mailboxes.handlers.handle_timeout, self.links.tick):
+        for look in (self.requests.expire, self.mailboxes.handlers.handle_timeout):
             self.runtime.alarms.add(look)
+        self.runtime.alarms.add(self.links.tick, PROBE_WAIT.first_s / 2)  # a link gets no sooner deadline
         self.runtime.alarms.on_ring.append(self.requests.note_delay)
 
     def start(self) -> None:

@@ -63,7 +63,7 @@ CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # between two PROGRESS records of a handler, even if its requester wants more
 DEFAULT_LIMIT: Final = 10_000  # messages; most mailboxes reach the limit of bytes first
 PARKED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
-LIST_ITERATOR: Final = type(iter(list[None]()))  # it knows how many are left
+LIST_ITERATOR: Final[type] = type(iter(list[None]()))  # it knows how many are left
 BLOCK, DROP_OLDEST, FAIL = Overflow.BLOCK, Overflow.DROP_OLDEST, Overflow.FAIL
 
 

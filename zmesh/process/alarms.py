@@ -2,7 +2,7 @@
 
 A part adds a *look*: a function that does what is due, and returns when to call it again. Whatever may give a part
 something new to wait for calls ``stir``: a frame, a notice, a call of the program. Then each look is called once more,
-so none has to know what has changed (docs/design/15-a-node-at-rest.md).
+so none has to know what has changed (docs/design/20-a-node-at-rest.md).
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ class Alarms:
         self._is_closed = False
 
     def add(self, look: Look, spacing_s: float = 0.0) -> None:
-        """Call ``look`` soon, and from then on as it asks, but at most once within ``spacing_s``."""
+        """Call ``look`` soon, at the times that it names, and after stirs.
+
+        ``spacing_s`` after its last call is the earliest time for a stir, and what it gets by returning ``now``.
+        """
         self._alarms[look] = _Alarm(spacing_s)
         self.stir()
 
@@ -84,6 +87,23 @@ class Alarms:
 
         self.add(tell)
         return event
+
+    async def until(self, condition: Callable[[], bool], spacing_s: float) -> None:
+        """Wait for a condition that only comes true with a stir. It is tested at most once within ``spacing_s``."""
+        has_come = asyncio.Event()
+
+        def look(_now: float) -> float:
+            if condition():
+                has_come.set()
+            return inf
+
+        while not condition():
+            has_come.clear()
+            self.add(look, spacing_s)
+            try:
+                await has_come.wait()
+            finally:
+                self.remove(look)
 
     def next_pulse(self, now: float, count: int = 1) -> float:
         """The time for a check that is made at every ``count``-th pulse. All such checks share their wake-ups."""
@@ -120,10 +140,11 @@ class Alarms:
         first = inf
         for look, alarm in list(self._alarms.items()):
             if was_stirred:
-                alarm.due = alarm.not_before
+                alarm.due = min(alarm.due, alarm.not_before)
             if alarm.due <= now and look in self._alarms:
                 alarm.not_before = now + alarm.spacing_s
-                alarm.due = max(self._call(look, now), alarm.not_before)
+                due = self._call(look, now)
+                alarm.due = due if due > now else alarm.not_before
             first = min(first, alarm.due)
         if not self._is_closed:
             self._rings_at = inf

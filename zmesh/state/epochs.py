@@ -28,6 +28,7 @@ from zmesh.core.placement import (
 from zmesh.core.strong import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.errors import MinorityPartition, NetworkError
 from zmesh.incidents import IncidentLog
+from zmesh.process.alarms import Alarms
 from zmesh.process.tasks import Tasks
 from zmesh.state.strong.store import Lock, StrongStore
 from zmesh.state.weak_guard import WeakGuard
@@ -93,7 +94,9 @@ class EpochFollower:
         incarnation_of: Callable[[str], int],
         guard: WeakGuard,
         incidents: IncidentLog,
+        alarms: Alarms,
     ) -> None:
+        self._alarms = alarms
         self._guard, self._incarnation_of = guard, incarnation_of
         self._strong, self._own, self._is_client, self._copies = strong, own, is_client, copies
         self._places = copies.places
@@ -149,6 +152,7 @@ class EpochFollower:
         return self.number
 
     async def _follow(self) -> None:
+        await self._alarms.until(lambda: self._strong.is_there, LOOK_S)
         while True:
             if self._strong.is_there:
                 with suppress(NetworkError):  # cut off, or too far behind: start again
@@ -237,13 +241,10 @@ class EpochFollower:
         """While this node holds the planner's lock, begin each next epoch when it is due."""
         while True:
             await asyncio.sleep(LOOK_S)
-            if not self._guard.may_keep(self._own):
-                continue
+            await self._alarms.until(self._may_plan, LOOK_S)
             if self._epoch is None:
-                # on behalf of nodes that may not hold shards, and therefore cannot begin it
-                if not self._guard.is_open and self._strong.is_there:
-                    with suppress(NetworkError):
-                        await self.write(None, Epoch(1, tuple(sorted(self._places()))), ANSWER_S)
+                with suppress(NetworkError):
+                    await self.write(None, Epoch(1, tuple(sorted(self._places()))), ANSWER_S)
                 continue
             with suppress(NetworkError):
                 async with Lock(self._strong, PLANNER_LOCK, TTL_S, None, b"") as lock:
@@ -251,6 +252,11 @@ class EpochFollower:
                     while lock.is_held:
                         await self._begin_next(planner)
                         await asyncio.sleep(LOOK_S)
+
+    def _may_plan(self) -> bool:
+        """The first epoch is planned only on behalf of nodes that may not hold shards, and so cannot begin it."""
+        is_wanted = self._epoch is not None or (not self._guard.is_open and self._strong.is_there)
+        return is_wanted and self._guard.may_keep(self._own)
 
     async def _begin_next(self, planner: EpochPlanner) -> None:
         ready, noted = await self._numbers(READY_PREFIX), await self._numbers(LEAVING_PREFIX)

@@ -143,7 +143,9 @@ class WeakStore:
         """``others_met`` waits until this node knows which other nodes there are."""
         self._access, self._alarms = access, alarms
         self.guard = WeakGuard(access, clock, self._dots_of)
-        self.epochs = EpochFollower(strong, own, is_client, self, registry.incarnation_of, self.guard, incidents)
+        self.epochs = EpochFollower(
+            strong, own, is_client, self, registry.incarnation_of, self.guard, incidents, alarms
+        )
         self._strong = strong
         self.watchers, self.pauses = KeyWatchers(), Pauses(incidents)
         self.tasks = Tasks(incidents)  # each is ended by the one who has started it
@@ -868,7 +870,7 @@ class WeakStore:
         if self._machine is None or self._has_left:
             return inf
         self._expire(self._machine, now)
-        return now
+        return min(now + EXPIRE_S, self._alarms.next_pulse(now))
 
     def _review_remains(self, now: float) -> float:
         if self._machine is None or self._has_left:

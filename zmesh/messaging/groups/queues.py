@@ -216,7 +216,7 @@ class Queues:
         if message.attempts < MAX_ATTEMPTS:
             message.attempts += 1
             moving = self._runtime.tasks.spawn(self._move(message, error))
-            moving.add_done_callback(lambda task: task.cancelled() and self._end(message, error))
+            moving.add_done_callback(lambda task: self._end(message, error) if task.cancelled() else None)
         else:
             self._end(message, error)
 

@@ -231,7 +231,7 @@ class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 # -- leases of this node -----------------------------------------------------------------------------------------------
 
-TICK_S: Final = 0.05
+TICK_S: Final = 0.05  # while somebody relies on a lease: no timer counts the time in which the machine sleeps
 ASK_S: Final = 1.0  # timeout of a renewal, before the next attempt; longer for long leases
 PATIENCE_SHARE: Final = 4  # the part of a lease's duration that a renewal may take; twice that if the last was slow
 MEASURED: Final = 5  # the last renewals, which tell how slow the store is
@@ -258,6 +258,7 @@ class HeldLeases:
         self._unwanted: dict[int, None] = {}  # leases to revoke
         self._ending: asyncio.Task[None] | None = None
         self._is_closed = False
+        self._has_changed = asyncio.Event()
         self._failure: NetworkError | None = None  # the error of the last renewal
         self._failures = 0  # in a row
         self._took_s = deque([0.0] * MEASURED, MEASURED)
@@ -267,8 +268,14 @@ class HeldLeases:
     def hold(self, lease: HeldLease, lost: Callable[[], None]) -> None:
         """Start to renew a lease."""
         self._held[lease.lease_id] = lease, lost
+        self._has_changed.set()
         if self._renewing is None or self._renewing.done():
             self._renewing = self._tasks.keep("leases", self._renew)
+
+    def rely_on(self, lease: HeldLease, trust_s: float) -> None:
+        """Note that a lease holds a lock now. See ``HeldLease.trust``."""
+        lease.trust(trust_s)
+        self._has_changed.set()
 
     def name(self, lease: int, name: str) -> None:
         """Say what a lease holds, so that its loss is an incident."""
@@ -313,7 +320,13 @@ class HeldLeases:
             due = [number for number, (lease, _) in self._held.items() if now >= lease.renew_at]
             if due:
                 await self._ask(now, due)
+            self._has_changed.clear()
             await asyncio.sleep(TICK_S)
+            leases = [lease for lease, _ in self._held.values()]
+            if leases and not self._names and all(lease.trust_s == lease.ttl_s for lease in leases):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(min(lease.renew_at for lease in leases) - self._clock()):
+                        await self._has_changed.wait()
 
     async def _ask(self, asked_at: float, leases: list[int]) -> None:
         patience_s = min(self._held[lease][0].ttl_s for lease in leases) / PATIENCE_SHARE
@@ -718,7 +731,7 @@ class Lock:
             if self._lost.is_set() or all(item.create_revision != self.fencing_token for item in waiting):
                 return False
             if before is None:
-                self._lease.trust(self._trust_s)
+                self._client.held_leases.rely_on(self._lease, self._trust_s)
                 kind, _, rest = self._prefix.partition("/")
                 if kind in HELD:
                     self._client.held_leases.name(self._lease.lease_id, f"{HELD[kind]} {rest.partition('/')[0]!r}")
