@@ -82,6 +82,8 @@ class Channel:
         is_next = queue.last_of.get(stream, 0) <= queue.finished
         if has_room or (is_urgent and is_next and len(data) <= FRAME_BYTES):
             queue.link.append(queue.route, data)
+            if service is Service.RAFT:  # it has gathered its entries, and the other disk must not wait for this one
+                queue.link.flush_soonest()
         else:
             self._enqueue(node_id, queue, data)
             if stream:

@@ -70,13 +70,15 @@ class RaftLog:
         done: Done[None] | None = None,
     ) -> None:
         """Delete the entries from ``truncate_from`` on (0: none), append others and set the hard state, atomically."""
-        are_in_order = all(one.end == later.first for one, later in pairwise(entries))
-        check(are_in_order and all(stretch.payloads for stretch in entries), "entries in the order of their indexes")
-        rows = rows_of_entries(entries)
+        rows, end = [], 0
+        for stretch in entries:
+            check(stretch.payloads and end in (0, stretch.first), "entries in the order of their indexes")
+            rows.append(_seal_entries(stretch))
+            end = stretch.end
         is_plain = len(rows) == 1 and hard_state is None and not truncate_from
         last = self._last_row if is_plain and self._last_row and self._last_row[2] == rows[0][0] else None
         if rows:
-            self._last_row = rows[-1][0], rows[-1][1], entries[-1].end
+            self._last_row = rows[-1][0], rows[-1][1], end
 
         def write(connection: sqlite3.Connection) -> None:
             if hard_state is not None:
@@ -247,10 +249,6 @@ class StoredEntries(NamedTuple):
     def end(self) -> int:
         """The index after the last entry."""
         return self.first + len(self.payloads)
-
-
-def rows_of_entries(stretches: Sequence[StoredEntries]) -> list[Row]:
-    return [_seal_entries(stretch) for stretch in stretches]
 
 
 def _seal_entries(stretch: StoredEntries) -> Row:

@@ -33,7 +33,7 @@ class RunProgress:
         self.is_kept = False  # by the receiving node
         self._receipts = receipts
         self._outcomes: dict[int, NetworkError | str] = {}  # "handled", or why a message was not
-        self._waiting: list[list[tuple[int, asyncio.Future[None]]]] = [[], [], []]  # by stage: numbers, and futures
+        self._waiting: list[dict[asyncio.Future[None], int]] = [{}, {}, {}]  # by stage: futures, and their numbers
 
     def give_receipts(self, futures: list[asyncio.Future[Receipt]]) -> None:
         """Wake the senders of the messages."""
@@ -50,7 +50,7 @@ class RunProgress:
         is_sent = self.is_sent(number)
         if not is_sent:
             self._receipts.leaving[self.run] = self
-        return self._wait(SENT, number, is_over=is_sent)
+        return self._wait(SENT, number, is_sent)
 
     def is_acknowledged(self, _number: int) -> bool:
         """Whether the receiving node has the message on its disk."""
@@ -58,33 +58,33 @@ class RunProgress:
 
     def acknowledged(self, number: int) -> asyncio.Future[None]:
         """Wait until the receiving node has the message on its disk. Raises ``MessageFailed``."""
-        return self._wait(KEPT, number, is_over=self.is_kept)
+        return self._wait(KEPT, number, self.is_kept)
 
     def handled(self, number: int) -> asyncio.Future[None]:
         """Wait until a handler has returned. Raises ``MessageFailed``."""
-        return self._wait(ENDED, number, is_over=False)
+        return self._wait(ENDED, number, False)
 
     def cause_of(self, number: int) -> str:
         """The cause if the message will not be handled, else ""."""
         outcome = self._outcomes.get(number)
         return outcome.cause if isinstance(outcome, MessageFailed) else ""
 
-    def _wait(self, stage: int, number: int, *, is_over: bool) -> asyncio.Future[None]:
+    def _wait(self, stage: int, number: int, is_over: bool) -> asyncio.Future[None]:
         future: asyncio.Future[None] = self._receipts.loop.create_future()
         if is_over:
             future.set_result(None)
-        elif (outcome := self._outcomes.get(number)) is not None:
-            _settle(future, outcome)
+        elif number in self._outcomes:
+            _settle(future, self._outcomes[number])
         else:
-            self._waiting[stage].append((number, future))
+            self._waiting[stage][future] = number
         return future
 
     def reached(self, stage: int) -> None:
         """Wake all that wait for this stage, or for an earlier one."""
         self.is_kept |= stage == KEPT
         for its_stage in range(stage + 1):
-            waiting, self._waiting[its_stage] = self._waiting[its_stage], []
-            for _, future in waiting:
+            waiting, self._waiting[its_stage] = self._waiting[its_stage], {}
+            for future in waiting:
                 if not future.done():
                     future.set_result(None)
 
@@ -107,8 +107,8 @@ class RunProgress:
     def _tell_outcomes(self) -> None:
         for stage, waiting in enumerate(self._waiting):
             if waiting:
-                self._waiting[stage] = [each for each in waiting if each[0] not in self._outcomes]
-                for number, future in waiting:
+                self._waiting[stage] = {future: at for future, at in waiting.items() if at not in self._outcomes}
+                for future, number in waiting.items():
                     if number in self._outcomes:
                         _settle(future, self._outcomes[number])
 
