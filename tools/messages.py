@@ -143,12 +143,22 @@ async def request(
         options={"default": ""},
     ),
     DURABLE,
+    Argument(
+        "--priority",
+        "low, normal, high or critical: urgent messages overtake others",
+        "LEVEL",
+        options={"choices": ["low", "normal", "high", "critical"], "default": "normal"},
+    ),
 )
-async def publish(context: CommandContext, group: str, payload: bytes, key: str = "", durable: bool = False) -> Reports:
+async def publish(
+    context: CommandContext, group: str, payload: bytes, key: str = "", durable: bool = False, priority: str = "normal"
+) -> Reports:
     _check_disk(context, durable)
     async with context.agent() as agent:
         await context.until_settled()
-        receipt = await agent.publish(group, payload, key=key, durable=durable)
+        receipt = await agent.publish(
+            group, payload, key=key, priority=zmesh.MessagePriority[priority.upper()], durable=durable
+        )
         if not durable:
             await receipt.delivered(context.timeout_s)
     line = f"published {len(payload):,} bytes to #{group}, as message {receipt.message_id}"
@@ -172,6 +182,7 @@ async def publish(context: CommandContext, group: str, payload: bytes, key: str 
         "--id", "the agent id to listen as (default: a random one)", "AGENT", parse_agent_id, {"dest": "agent_id"}
     ),
     Argument("--count", "stop after N messages", "N", whole_number),
+    Argument("--newest", "skip the messages of groups that newer ones have replaced", options=SWITCH),
     is_endless=True,
 )
 async def listen(
@@ -181,12 +192,13 @@ async def listen(
     last: int | None,
     agent_id: int | None,
     count: int | None,
+    newest: bool = False,
 ) -> Reports:
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
     async with context.listener(agent_id) as agent:
         agent.on_missed(lambda missed: context.show(missed_report(missed)))
         for name in group:
-            await agent.join_group(name, last=last or 0, last_values=last_values)
+            await agent.join_group(name, last=last or 0, last_values=last_values, newest=newest)
         listening = {"agent_id": agent.agent_id, "groups": list(group)}
         yield Report("listening", [f"listening as agent {agent.agent_id}"], listening)
         received = 0

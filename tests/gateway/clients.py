@@ -62,7 +62,7 @@ class Client:
         """Connect, and say hello."""
         if isinstance(self._gateway, str):
             url = self._gateway.replace("http", "ws") + "/v1/socket"
-            self.socket = await connect(url, subprotocols=[self._protocol])
+            self.socket = await connect(url, subprotocols=[self._protocol], max_size=None)
         else:
             self.socket = await SimulatedSocket(self._gateway, self._protocol).accepted()
         self._ops.clear()

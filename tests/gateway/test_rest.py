@@ -297,6 +297,18 @@ async def test_a_slow_listener_gets_the_newest_messages_and_is_told_what_it_has_
 
 
 @at_desk
+async def test_a_listener_that_wants_the_newest_skips_to_it_and_urgent_messages_come_first(desk):
+    token, speaker = desk.token(), await desk.network.register_agent()
+    listener = desk.begin("GET", "/v1/listen/news?newest=true", token)
+    assert await listener.status() == 200
+    for number in range(5):
+        await speaker.publish("news", b"%d" % number)
+        await asyncio.sleep(0.1)
+    await desk.call("POST", "/v1/publish/news?priority=critical", token, b"stop")
+    assert [(await listener.event())[1]["payload"] for _ in range(3)] == ["0", "stop", "4"]
+
+
+@at_desk
 async def test_a_caller_waits_as_long_as_it_says_and_for_what_it_says(desk):
     async def slow(_):
         await asyncio.sleep(3.0)

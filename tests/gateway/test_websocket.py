@@ -166,6 +166,25 @@ async def test_a_slow_client_is_told_what_it_missed_and_others_miss_nothing(tmp_
 
 
 @in_loop
+async def test_a_client_gets_the_newest_picture_when_it_has_acknowledged_the_last(tmp_path: Path) -> None:
+    async with desk(tmp_path) as (network, url):
+        camera, token = await network.register_agent(), new_token(network)
+        async with await Client(url).begin(token=token) as viewer, await Client(url).begin(token=token) as other:
+            await viewer.ask("join", group="camera", newest=True)
+            await other.ask("join", group="camera")
+            await camera.publish("camera", b"x" * 2_000_000)
+            assert (await other.next())["op"] == "missed"
+            first = await viewer.next()
+            assert (len(first["text"]), first["newest"]) == (2_000_000, True)
+            for text in ("1", "2", "3"):
+                await other.ask("publish", group="camera", text=text)
+            await other.ask("publish", group="camera", text="stop", priority=3)
+            assert (await viewer.next())["text"] == "stop"
+            await viewer.send(op="ack", count=viewer.received)
+            assert (await viewer.next())["text"] == "3"
+
+
+@in_loop
 async def test_whoever_sends_to_a_slow_client_itself_waits(tmp_path: Path) -> None:
     async with desk(tmp_path) as (network, url):
         python, payload = await network.register_agent(), b"x" * (flow.BUFFER_BYTES // 2)

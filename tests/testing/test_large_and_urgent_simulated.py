@@ -111,6 +111,17 @@ async def test_urgent_messages_have_a_reserve_and_reach_an_agent_that_lags(mesh)
     await flood
 
 
+@pytest.mark.parametrize("durable", [False, True])
+@directed
+async def test_queues_and_durable_copies_keep_the_priority(mesh, durable):
+    a, b, sender = await pair(mesh)
+    got = []
+    await b.call((await b.agent(2, handler=got.append)).join_group, "news", queue="workers")
+    await mesh.until(lambda: a.network.registry.queues_of("news"), 5)
+    await a.call((await a.call(sender.publish, "news", b"stop", priority=CRITICAL, durable=durable)).handled)
+    assert [message.priority for message in got] == [CRITICAL]
+
+
 @directed
 async def test_frames_of_many_names_share_packets_and_are_repaired(mesh):
     a, b, sensor = await pair(mesh)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
+from itertools import chain
 from typing import Final
 
 from starlette.types import Send
@@ -130,8 +131,7 @@ class ResumeBuffer:
         """Drop some of the ops that were not sent yet."""
         waiting, self._waiting = self._waiting, deque(filter(keeps, self._waiting))
         self.size -= sum(map(len, waiting)) - sum(map(len, self._waiting))
-        if not self.is_full:
-            self._wake()
+        self._wake()
 
     def acknowledge(self, count: int) -> None:
         """Remove the ops that the client has, counted from the start of the session.
@@ -145,7 +145,7 @@ class ResumeBuffer:
         for _ in range(new):
             self.size -= len(self._sent.popleft())
         self._acknowledged = count
-        if self._room and not self.is_full:
+        if self._room and (new or not self.is_full):
             self._wake()
 
     @property
@@ -158,6 +158,13 @@ class ResumeBuffer:
         while self.is_full:
             if self._is_closed:
                 raise ClientGone(GONE)
+            waiter: asyncio.Future[None] = self._loop.create_future()
+            self._room.append(waiter)
+            await waiter
+
+    async def acknowledged(self, line: Line) -> None:
+        """Wait until an op is no longer stored, or the client is given up."""
+        while not self._is_closed and any(line is stored for stored in chain(self._sent, self._waiting)):
             waiter: asyncio.Future[None] = self._loop.create_future()
             self._room.append(waiter)
             await waiter
@@ -263,18 +270,18 @@ class PublishedLines:
     """Encodes published messages once for all clients, which share the memory."""
 
     def __init__(self) -> None:
-        self._lines: dict[tuple[str, str, bytes, bool], Line] = {}
+        self._lines: dict[tuple[str, str, bytes, bool, bool], Line] = {}
         self._size = 0
 
-    def line(self, codec: Codec, message: AgentMessage) -> Line:
+    def line(self, codec: Codec, message: AgentMessage, *, is_newest: bool = False) -> Line:
         """The encoded form of a published message."""
-        key = codec.subprotocol, message.message_id, message.payload, message.retained
+        key = codec.subprotocol, message.message_id, message.payload, message.retained, is_newest
         line = self._lines.get(key)
         if line is None:
             text, data = content_of(message.payload)
             line = codec.encode(
                 PublishedOp(
-                    str(message.from_agent), message.sender_node or "", text, data, message.group, message.key, key[3]
+                    str(message.from_agent), message.sender_node or "", text, data, message.group, message.key, *key[3:]
                 )
             )
             if self._size > BUFFER_BYTES:

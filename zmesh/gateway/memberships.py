@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from zmesh.core.broadcast import matches
 from zmesh.errors import HandledElsewhere, NetworkError, Refused
 from zmesh.gateway.rights import SUBSCRIBE
 
@@ -27,6 +28,7 @@ class GroupPaused(HandledElsewhere):
 class _Terms(NamedTuple):
     queue: str | None
     last_values: bool
+    newest: bool = False
 
 
 class Memberships:
@@ -42,6 +44,7 @@ class Memberships:
         self._capabilities = agent.capabilities
         self._groups: dict[str, _Terms] = {}
         self._left: set[str] = set()  # those of them that the agent is not in now
+        self._has_newest = False  # it has ever joined a group for the newest message only
         self._is_away = False
         self._is_absent = False  # away, or without a valid token
         self._moving = asyncio.Lock()  # held while the agent leaves groups, or joins them again
@@ -61,14 +64,17 @@ class Memberships:
         self._left.add(group)
         self._pause(SUBSCRIBE, group, refusal)
 
-    async def join(self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None) -> None:
+    async def join(
+        self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
+    ) -> None:
         """See ``Agent.join_group``. Raises ``Refused``."""
         self._rights.decide(SUBSCRIBE, group)
         before, had_left = self._groups.get(group), group in self._left
-        self._groups[group] = _Terms(queue, last_values)  # first: the agent is in the group even if this is cancelled
+        self._groups[group] = _Terms(queue, last_values, newest)  # first: the agent is in it even if this is cancelled
+        self._has_newest |= newest
         self._left.discard(group)
         try:
-            await self._agent.join_group(group, last=last, last_values=last_values, queue=queue)
+            await self._agent.join_group(group, last=last, last_values=last_values, queue=queue, newest=newest)
         except NetworkError:
             if before is None:
                 self._groups.pop(group, None)
@@ -87,6 +93,13 @@ class Memberships:
     def hears(self, group: str | None) -> bool:
         """Whether a message may be passed on. Those of a paused group arrive until its publishers know."""
         return group is None or not self.paused or self._rights.may(SUBSCRIBE, group)
+
+    def wants_newest(self, group: str | None) -> bool:
+        """Whether the outsider gets only the newest messages of this group."""
+        if group is None or not self._has_newest:
+            return False
+        ways = [terms.newest for name, terms in self._groups.items() if terms.queue is None and matches(name, group)]
+        return bool(ways) and all(ways)
 
     def check_for(self, other: Rights) -> None:
         """Raise ``Refused`` unless other rights allow all that the agent has now."""
@@ -153,8 +166,8 @@ class Memberships:
         if self._belongs_in(group):
             if group in self._left:
                 self._left.remove(group)
-                queue, last_values = self._groups[group]
-                await self._agent.join_group(group, queue=queue, last_values=last_values)
+                queue, last_values, newest = self._groups[group]
+                await self._agent.join_group(group, queue=queue, last_values=last_values, newest=newest)
         elif group not in self._left:
             self._left.add(group)
             await self._agent.leave_group(group)

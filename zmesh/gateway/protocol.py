@@ -22,6 +22,7 @@ from zmesh.model import AgentNode, Choice, ConsistencyLevel, MessagePriority, No
 
 VERSION: Final = 1
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
+MAX_NEWEST_BYTES: Final = 4 * MAX_PAYLOAD_BYTES  # one at a time, and only for clients that ask: a raw picture in 720p
 Line: TypeAlias = str | bytes  # an encoded op
 JSON_PROTOCOL: Final = "zmesh-v1"
 MSGPACK_PROTOCOL: Final = "zmesh-v1-msgpack"
@@ -237,6 +238,7 @@ class PublishOp(_FromClient):
     data: bytes | None = None
     key: str = ""
     durable: bool = False
+    priority: MessagePriority = MessagePriority.NORMAL
 
 
 class JoinOp(_FromClient):
@@ -247,6 +249,7 @@ class JoinOp(_FromClient):
     last: int = 0
     last_values: bool = False
     queue: str | None = None
+    newest: bool = False
 
 
 class LeaveOp(_FromClient):
@@ -347,6 +350,7 @@ class PublishedOp(_Op):
     group: str | None = None
     key: str = ""
     retained: bool = False
+    newest: bool = False  # the client acknowledges it at once: only then does it get the next one
 
 
 class MissedOp(_Op):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
+from collections.abc import Awaitable
 from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any, Final, Literal
@@ -182,6 +183,9 @@ class StreamTerms(RequestTerms, frozen=True):
     idle_timeout_s: Annotated[Seconds | None, Meta(description="the longest silence of the agent")] = None
 
 
+Priority = Annotated[Literal["low", "normal", "high", "critical"], Meta(description="urgent ones overtake others")]
+
+
 class SendTerms(ChoiceTerms, frozen=True):
     durable: Annotated[bool, Meta(description="store it first: it arrives even after restarts")] = False
     until: Annotated[
@@ -189,9 +193,7 @@ class SendTerms(ChoiceTerms, frozen=True):
         Meta(description="when to answer: at once, when its node has it, or when its handler has returned"),
     ] = "sent"
     timeout_s: Annotated[Seconds, Meta(description="how long to wait for that")] = 10.0
-    priority: Annotated[
-        Literal["low", "normal", "high", "critical"], Meta(description="urgent ones overtake others")
-    ] = "normal"
+    priority: Priority = "normal"
     ttl_ms: Annotated[int, Meta(ge=0, description="drop it if it has waited for this time; 0: never")] = 0
 
 
@@ -311,11 +313,13 @@ async def send(request: Request, terms: SendTerms) -> Response:
 class PublishTerms(Terms, frozen=True):
     key: Annotated[str, Meta(description="what it is about: publishers keep the last message of each key")] = ""
     durable: Annotated[bool, Meta(description="store copies for all members: they arrive even after restarts")] = False
+    priority: Priority = "normal"
 
 
 class ListenTerms(Terms, frozen=True):
     last: Annotated[int, Meta(ge=0, description="begin with this many of the messages that publishers keep")] = 0
     last_values: Annotated[bool, Meta(description="begin with the last message of each key that they keep")] = False
+    newest: Annotated[bool, Meta(description="when one event is sent, go on with the newest message")] = False
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
@@ -343,7 +347,8 @@ async def publish(request: Request, terms: PublishTerms) -> Response:
     group = request.path_params["group"]
     caller_of(request).check(Act.PUBLISH, group)
     payload, agent = await body_of(request), await gateway_of(request).agent_of(caller_of(request))
-    receipt = await agent.publish(group, payload, key=terms.key, durable=terms.durable)
+    priority = MessagePriority[terms.priority.upper()]
+    receipt = await agent.publish(group, payload, key=terms.key, priority=priority, durable=terms.durable)
     return answer(Sent(receipt.message_id), 202)
 
 
@@ -355,41 +360,63 @@ async def listen(request: Request, terms: ListenTerms) -> Response:
     return await streamed(request, _heard(request, group, terms))
 
 
+class _Backlog:
+    """The messages that wait for a listener, urgent ones first. The oldest are dropped: nobody waits for a browser."""
+
+    def __init__(self, *, is_newest: bool) -> None:
+        self.missed = 0
+        self.news = asyncio.Event()
+        self._is_newest = is_newest
+        self._lanes: tuple[deque[AgentMessage], ...] = deque(), deque()  # ordinary, and urgent
+        self._size = 0
+        self._is_idle = asyncio.Event()
+
+    def add(self, message: AgentMessage) -> Awaitable[None] | None:
+        """The handler. It is done with a newest message when all are sent, so that the next one is new."""
+        self._size += len(message.payload)
+        while (count := sum(map(len, self._lanes))) >= AHEAD or (self._size > AHEAD_BYTES and count):
+            self._size -= len((self._lanes[0] or self._lanes[1]).popleft().payload)
+            self.missed += 1
+        self._lanes[message.priority >= MessagePriority.HIGH].append(message)
+        self.news.set()
+        self._is_idle.clear()
+        return self._until_idle() if self._is_newest and message.group and not message.is_durable else None
+
+    async def _until_idle(self) -> None:
+        await self._is_idle.wait()
+
+    def miss(self, gap: MissedMessages) -> None:
+        self.missed += gap.count
+        self.news.set()
+
+    def take(self) -> AgentMessage | None:
+        """The next message; None if the listener has all."""
+        if lane := self._lanes[1] or self._lanes[0]:
+            self._size -= len(lane[0].payload)
+            return lane.popleft()
+        self.rest()
+        return None
+
+    def rest(self) -> None:
+        self.news.clear()
+        self._is_idle.set()
+
+
 async def _heard(request: Request, group: str, terms: ListenTerms) -> Events:
-    network, missed, size = gateway_of(request).network, 0, 0
-    waiting: deque[AgentMessage] = deque()
-    news = asyncio.Event()
-
-    def take(message: AgentMessage) -> None:
-        """Queue a message and drop the oldest ones, because publishers must not wait for a browser."""
-        nonlocal missed, size
-        size += len(message.payload)
-        while len(waiting) >= AHEAD or (size > AHEAD_BYTES and waiting):
-            size -= len(waiting.popleft().payload)
-            missed += 1
-        waiting.append(message)
-        news.set()
-
-    def miss(gap: MissedMessages) -> None:
-        nonlocal missed
-        missed += gap.count
-        news.set()
-
-    agent = await network.register_agent(handler=take, metadata={"kind": "gateway"})
+    backlog = _Backlog(is_newest=terms.newest)
+    agent = await gateway_of(request).network.register_agent(handler=backlog.add, metadata={"kind": "gateway"})
     try:
-        agent.on_missed(miss)
-        await agent.join_group(group, last=terms.last, last_values=terms.last_values)
+        agent.on_missed(backlog.miss)
+        await agent.join_group(group, last=terms.last, last_values=terms.last_values, newest=terms.newest)
         while True:
-            await news.wait()
-            if missed:
-                count, missed = missed, 0
+            await backlog.news.wait()
+            if backlog.missed:
+                count, backlog.missed = backlog.missed, 0
                 yield "missed", Missed(count)
-            elif waiting:
-                size -= len(waiting[0].payload)
-                yield "message", _told(waiting.popleft())
-            if not (missed or waiting):
-                news.clear()
+            elif (message := backlog.take()) is not None:
+                yield "message", _told(message)
     finally:
+        backlog.rest()
         with contextlib.suppress(NetworkError):  # the network may have been left
             await agent.close()
 

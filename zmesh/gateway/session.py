@@ -23,6 +23,7 @@ from zmesh import (
     ConcurrentWrites,
     ConsistencyLevel,
     DistributedState,
+    MessagePriority,
     MessageType,
     NetworkError,
     Progress,
@@ -381,7 +382,9 @@ class Session:
     async def _publish(self, request: op.PublishOp) -> Reply:
         self.caller.check(Act.PUBLISH, request.group)
         payload, sender = check_content(request.text, request.data), await self._sender()
-        receipt = await sender.publish(request.group, payload, key=request.key, durable=request.durable)
+        receipt = await sender.publish(
+            request.group, payload, key=request.key, priority=request.priority, durable=request.durable
+        )
         return op.DoneOp(request.id, receipt.message_id)
 
     async def _join(self, request: op.JoinOp) -> Reply:
@@ -389,7 +392,13 @@ class Session:
             self.caller.decide(Act.SUBSCRIBE, request.group)
         await self.be_agent()
         memberships = cast("Memberships", self._memberships)
-        await memberships.join(request.group, last=request.last, last_values=request.last_values, queue=request.queue)
+        await memberships.join(
+            request.group,
+            last=request.last,
+            last_values=request.last_values,
+            queue=request.queue,
+            newest=request.newest,
+        )
         return op.DoneOp(request.id)
 
     async def _leave(self, request: op.LeaveOp) -> Reply:
@@ -401,20 +410,38 @@ class Session:
 
     def _handle(self, message: AgentMessage) -> Awaitable[bytes | None] | AsyncIterator[bytes] | None:
         if message.to_agent is None:
-            if self._hears(message):
-                self._hand_published(message)
-            return None
+            return self._hand_published(message) if self._hears(message) else None
         return self._items_of_client(message) if message.is_stream else self._hand_over(message)
 
     def _hears(self, message: AgentMessage) -> bool:
         return self._memberships is None or self._memberships.hears(message.group)
 
-    def _hand_published(self, message: AgentMessage) -> None:
-        """Queue a published message. If there is no room, only count it, so that a slow client delays no publisher."""
-        if self.buffer.is_full:
+    def _wants_newest(self, message: AgentMessage) -> bool:
+        return self._memberships is not None and self._memberships.wants_newest(message.group)
+
+    def _hand_published(self, message: AgentMessage) -> Awaitable[None] | None:
+        """Queue a published message. If there is no room, only count it, so that a slow client delays no publisher.
+
+        A newest message is handled when the client has it, so that the next one is new.
+        """
+        size, is_newest = len(message.payload), self._wants_newest(message)
+        may_overdraw = (is_newest or message.priority >= MessagePriority.HIGH) and self.buffer.size < MOST_BYTES // 2
+        if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):
+            self._miss(message.group, 1)
+        elif is_newest and not may_overdraw:
+            return self._hand_later(message)
+        elif self.buffer.is_full and not may_overdraw:
             self._missed[message.group] += 1
         else:
-            self.buffer.add(self._published.line(self.codec, message))
+            self.buffer.add(line := self._published.line(self.codec, message, is_newest=is_newest))
+            return self.buffer.acknowledged(line) if is_newest else None
+        return None
+
+    async def _hand_later(self, message: AgentMessage) -> None:
+        with suppress(ClientGone):
+            await self.buffer.room()
+            if self._hears(message) and (handing := self._hand_published(message)) is not None:
+                await handing
 
     def _miss(self, group: str | None, count: int) -> None:
         self._missed[group] += count

@@ -132,6 +132,8 @@ export interface JoinOptions {
   last?: number;
   /** All retained messages come first. */
   lastValues?: boolean;
+  /** When one message has arrived, the newest comes next, and older ones are dropped. */
+  newest?: boolean;
   /** Of the members of a queue one gets each message. */
   queue?: string;
 }
@@ -182,7 +184,7 @@ export class Mesh extends EventTarget {
   stream(to: string, content?: Payload, options?: StreamOptions): AsyncGenerator<Content, void, undefined>;
   send(to: string, content?: Payload, options?: SendOptions): Promise<{ messageId: string }>;
 
-  publish(group: string, content?: Payload, options?: { key?: string; durable?: boolean }): Promise<{ messageId: string }>;
+  publish(group: string, content?: Payload, options?: { key?: string; durable?: boolean; priority?: "low" | "normal" | "high" | "critical" }): Promise<{ messageId: string }>;
   /** Returns a function that leaves the group. */
   join(group: string, listener: (message: Message) => unknown, options?: JoinOptions): Promise<() => Promise<void>>;
 

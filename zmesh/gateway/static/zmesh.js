@@ -45,8 +45,8 @@ const OPTIONS = {
   request: ["timeoutMs", "idleTimeoutMs", "idempotent", "onProgress", "signal", ...ROUTE_OPTIONS],
   stream: ["timeoutMs", "idleTimeoutMs", "idempotent", "resume", "signal", ...ROUTE_OPTIONS],
   send: ["durable", "ttlMs", ...ROUTE_OPTIONS],
-  publish: ["key", "durable"],
-  join: ["last", "lastValues", "queue"],
+  publish: ["key", "durable", "priority"],
+  join: ["last", "lastValues", "queue", "newest"],
   presence: [],
   get: ["consistency"],
   put: ["consistency", "ttlMs", "seen"],
@@ -495,7 +495,7 @@ class Session {
       return;
     }
     this.#received++;
-    this.#unreportedBytes += size;
+    this.#unreportedBytes += op.newest ? ACKNOWLEDGE_BYTES : size; // the next one comes after the acknowledgement
     const call = FOR_HANDLERS.has(op.op) ? undefined : this.#calls.get(op.id);
     if (call) {
       this.#acknowledge(call.number);
@@ -729,8 +729,9 @@ export class Mesh extends EventTarget {
   // -- groups --
 
   async publish(group, content, options) {
-    const { key, durable } = checked("publish", options);
-    const done = await this.#session.call({ op: "publish", group, ...contentOf(content), key, durable }).ended;
+    const { key, durable, priority } = checked("publish", options);
+    const terms = { key, durable, priority: PRIORITIES[priority] ?? priority };
+    const done = await this.#session.call({ op: "publish", group, ...contentOf(content), ...terms }).ended;
     return { messageId: done.message_id };
   }
 
@@ -751,7 +752,9 @@ export class Mesh extends EventTarget {
       }
     };
     try {
-      if (isFirst || options.last || options.lastValues) await this.#join(group, options);
+      const newest = [...listeners.values()].every((each) => each.options.newest) || undefined;
+      const wantsAll = !options.newest && [...listeners.values()].some((each) => each.options.newest);
+      if (isFirst || wantsAll || options.last || options.lastValues) await this.#join(group, { ...options, newest });
     } catch (error) {
       listeners.delete(membership);
       if (!listeners.size) this.#joined.delete(group);
@@ -760,8 +763,8 @@ export class Mesh extends EventTarget {
     return leave;
   }
 
-  #join(group, { last, lastValues, queue }) {
-    return this.#session.call({ op: "join", group, last, last_values: lastValues, queue }, { again: true }).ended;
+  #join(group, { last, lastValues, queue, newest }) {
+    return this.#session.call({ op: "join", group, last, last_values: lastValues, queue, newest }, { again: true }).ended;
   }
 
   #published(op) {
@@ -921,8 +924,9 @@ export class Mesh extends EventTarget {
     this.#tell("missed", { count: null, group }); // nobody has counted
     const last = Math.max(...listeners.map(({ options }) => options.last ?? 0)) || undefined;
     const lastValues = listeners.some(({ options }) => options.lastValues) || undefined;
+    const newest = listeners.every(({ options }) => options.newest) || undefined;
     try {
-      await this.#join(group, { last, lastValues, queue: listeners[0].options.queue });
+      await this.#join(group, { last, lastValues, queue: listeners[0].options.queue, newest });
     } catch (error) {
       this.#tell("error", { error });
     }

@@ -293,20 +293,22 @@ class DurableMessages:
         self.outbox.check_room(size)
 
     def publish(
-        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool
+        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool, priority: int
     ) -> Awaitable[Receipt]:
         """Store one copy of a message to a group. Call this in the same turn of the loop as ``check_room``."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
-        kind, priority = MessageType.BROADCAST + SEALED * is_sealed, int(MessagePriority.NORMAL)
+        kind = MessageType.BROADCAST + SEALED * is_sealed
         return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.to, group)
 
-    def withhold(self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool) -> Awaitable[None]:
+    def withhold(
+        self, from_agent: int, group: str, copy: Copy, payload: bytes, *, is_sealed: bool, priority: int
+    ) -> Awaitable[None]:
         """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
         if self.inbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
         runtime, node_id = self._runtime, self._mesh().home_of(copy.to_agent) or self._runtime.node_id
-        kind, priority = MessageType.BROADCAST + SEALED * is_sealed, int(MessagePriority.NORMAL)
+        kind = MessageType.BROADCAST + SEALED * is_sealed
         message_id = f"{new_epoch():012x}:{copy.to_agent:x}:{priority}:1"
         head = copy.to_agent, priority, 1, 1, [from_agent], kind, message_id, runtime.wall_ms(), 0
         message = StoredRun(*head, [payload], len(payload), runtime.node_id, group=group, wanted=copy.to, node=node_id)

@@ -168,8 +168,6 @@ class Recipients:
         Raises ``JournalError``, ``UnknownAgent``, ``UsageError``.
         """
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit of a durable message")
-        if priority != MessagePriority.NORMAL:
-            raise UsageError("leave priority out: a durable message to a group has none")
         if not is_sealed:
             self._runtime.access.check_publish_openly(group)
         nodes = await self._groups.readers(from_agent, group)
@@ -188,10 +186,10 @@ class Recipients:
                 "it: let a member join first"
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
-        publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed)
+        publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority))
         storing = asyncio.gather(*starmap(publish, copies.items()))
         if withheld:
-            withhold = partial(self._durable.withhold, from_agent, group, is_sealed=is_sealed)
+            withhold = partial(self._durable.withhold, from_agent, group, is_sealed=is_sealed, priority=int(priority))
             await asyncio.gather(storing, *starmap(withhold, withheld.items()))
         receipts = await storing
         receipt = Receipt(GroupDelivery(receipts), 0, receipts[0].message_id if receipts else f"{group}:earlier")

@@ -259,7 +259,7 @@ class Groups:
         receipt = Receipt(topic, number)
         if group is not None and self._queues.are_there(group):
             topic.end_plain()
-            if queued := await self._queues.publish(from_agent, group, payload, key):
+            if queued := await self._queues.publish(from_agent, group, payload, key, priority):
                 receipt = Receipt(QueuedDelivery(topic, queued), number)
         if self._newest.lanes or len(payload) > ATTACHMENT_BYTES:
             await self._pause()
