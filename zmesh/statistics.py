@@ -159,7 +159,9 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     # The time from a request to its answer. If several answers arrive together, one is measured and counted for all.
     # Streams, and requests with ``on_progress`` or ``idle_timeout_s``, are left out.
     request_times: Durations = Durations()
-    loop_delays: Durations = Durations()  # how late the event loop ran a timer, measured 50 times a second
+    loop_delays: Durations = (
+        Durations()
+    )  # how late the event loop ran a timer, measured up to 50 times a second, at rest once
     nodes_missing: int = 0  # nodes that cannot be reached from this one: see ``network.coordinator.status()``
     is_in_minority: bool = False  # too few of the nodes with the strong keys can be reached: strong calls are refused
     refused_by_policy: int = 0  # messages and other acts that the policy in force has refused here

@@ -67,7 +67,8 @@ async def test_messages_delays_and_losses_are_counted(tmp_path: Path) -> None:
         assert found["zmesh_peers_connected"] == 1
         assert found["zmesh_disk_free_bytes"] > 0
         assert found["zmesh_messages_lost_total expired"] == 0
-        blocked_until = time.monotonic() + 0.06
+        await a.register_agent(8)  # a node at rest has no timer that could be late
+        blocked_until = time.monotonic() + 0.08
         while time.monotonic() < blocked_until:
             pass  # as a handler does that computes something
         await until(lambda: (a.statistics().loop_delays - before.loop_delays).percentile(1.0) >= 0.05, "it was noticed")

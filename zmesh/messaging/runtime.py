@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Sequence
+from math import inf
+from typing import Final
 
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
@@ -15,6 +18,9 @@ from zmesh.process.tasks import Tasks
 from zmesh.security.access import AccessControl, EmptyDirectory
 from zmesh.security.sealing import Sealer
 from zmesh.statistics import Counters, DurationCounter
+
+SDK: Final = "opentelemetry.sdk.trace"
+PROVIDER_S: Final = 10.0  # after its import, until a provider is looked for only at each pulse
 
 
 class NodeRuntime:
@@ -53,6 +59,7 @@ class NodeRuntime:
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
         self.tracing = Tracing(node_id)
+        self._sdk_since = inf
         self.incidents = incidents
         self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
         self.on_close: list[Callable[[], None]] = []  # called when the tasks have ended, before the links do
@@ -82,7 +89,12 @@ class NodeRuntime:
         self.alarms.start()
 
     def _look_for_tracer(self, now: float) -> float:
+        """OpenTelemetry announces no new provider. A program that has just imported its SDK is about to set one."""
         self.tracing.review()
+        if SDK in sys.modules and not self.tracing.has_spans:
+            self._sdk_since = min(self._sdk_since, now)
+            if now < self._sdk_since + PROVIDER_S:
+                return now
         return self.alarms.next_pulse(now)
 
     async def close(self) -> None:
