@@ -9,6 +9,8 @@ const ENDED = ["done", "failed", "cancelled"];
 const PAGE = 50; // jobs in the list
 const MOST_COUNTED = 200; // functions
 const KEPT_STEPS = 100; // the mesh tells of the last ones
+const WAIT_SHARE = 0.5; // of the time of all work: a wait is drawn no longer,
+const UNSHORTENED_MS = 1000; // or than this
 const NOTE_LENGTH = 300; // characters in the list
 
 const pathOf = (job) => `jobs/${encodeURIComponent(job.function)}/${encodeURIComponent(job.id)}`;
@@ -97,7 +99,7 @@ export class JobsTab {
   forget() {
     [this.#cursors, this.#loading, this.#mayCount] = [[""], null, true];
     this.#functions.clear();
-    $("job-function").value = $("job-search").value = "";
+    $("job-function").value = $("job-state").value = $("job-search").value = "";
     this.#offer([]);
     this.#showCounts([]);
     $("job-list").tBodies[0].replaceChildren();
@@ -164,7 +166,6 @@ export class JobsTab {
   #open(job) {
     this.choose(job);
     $("job").querySelector("h3").focus({ preventScroll: true });
-    $("tabs").scrollIntoView();
     this.#detail.load();
   }
 
@@ -239,7 +240,7 @@ class JobDetail {
   choose(job) {
     [this.job, this.#shown] = [job, {}];
     $("job-body").hidden = $("job-badge").hidden = true;
-    const parts = ["trouble", "facts", "now", "obstacle", "error", "asks", "fields", "refusal", "steps", "value"];
+    const parts = ["trouble", "facts", "now", "obstacle", "error", "asks", "complaint", "fields", "refusal", "steps", "value"];
     for (const part of parts) $(`job-${part}`).replaceChildren();
     write($("job-name"), job?.id ?? "");
   }
@@ -333,8 +334,13 @@ class JobDetail {
     $("cancel-job").hidden = !isOpen;
     $("retry-job").hidden = isOpen || job.state === "done";
     this.#showQuestion(job);
-    if (job.complaint && job.complaint !== this.#shown.complaint) this.#complain(job.complaint);
+    // One that this page has caused stands at its field.
+    tell($("job-complaint"), job.complaint && job.complaint !== this.#shown.complaint ? `The last answer did not fit: ${job.complaint}` : "");
     showSteps(job, this.#shown.steps, isOpen ? this.#gateway.now() : job.changed_ms);
+    if (!this.#shown.isInView && $("job").offsetParent) {
+      this.#shown.isInView = true; // after a link, the map would fill the window
+      $("tab-jobs").scrollIntoView({ block: "start", inline: "nearest" });
+    }
   }
 
   #showQuestion({ state, question, question_id: id, schema }) {
@@ -360,6 +366,7 @@ function showSteps(job, steps, until) {
   const from = Math.min(isCut ? Infinity : job.created_ms, ...all.map((step) => step.began_ms));
   // The clocks of nodes differ, and the end of a sleep may lie ahead.
   const to = Math.max(until, from + 1, ...all.map((step) => (step.kind === "sleep" ? step.began_ms : step.ended_ms)));
+  const { share, isShortened } = scaleOf(all, from, to);
   const list = $("job-steps");
   while (list.children.length > all.length) list.lastChild.remove();
   all.forEach((step, at) => {
@@ -372,14 +379,31 @@ function showSteps(job, steps, until) {
     write(what.firstChild, name);
     write(what.lastChild, ` on ${step.node}`);
     write(took, `${duration(lasted)}${isOpen && !ENDED.includes(job.state) ? " …" : ""}`);
-    track.firstChild.style.marginLeft = `${Math.min(100, (100 * (step.began_ms - from)) / (to - from))}%`;
-    track.firstChild.style.width = `${(100 * lasted) / (to - from)}%`;
+    track.firstChild.style.marginLeft = `${100 * share(step.began_ms)}%`;
+    track.firstChild.style.width = `${100 * (share(step.began_ms + lasted) - share(step.began_ms))}%`;
   });
   $("job-axis").hidden = !all.length;
   write($("job-axis").firstChild, moment(from));
   write($("job-axis").lastChild, `+ ${duration(to - from)}`);
   const none = ENDED.includes(job.state) ? "It has recorded no steps." : "It has recorded no step yet.";
-  write($("job-steps-note"), isCut ? `These are its last ${plural(steps.length, "step")}.` : all.length ? "" : none);
+  const notes = [!all.length && none, isCut && `These are its last ${plural(steps.length, "step")}.`, isShortened && all.length > 1 && "Long waits are drawn shorter."];
+  write($("job-steps-note"), notes.filter(Boolean).join(" "));
+}
+
+/** Where a time lies on the line, from 0 to 1. A day of waiting would leave no room for the seconds of work around it. */
+function scaleOf(steps, from, to) {
+  const spans = steps.map((step) => ({ isWork: step.kind === "step", began: step.began_ms, ended: Math.min(to, step.ended_ms || to) }));
+  const times = [...new Set([from, to, ...spans.flatMap(({ began, ended }) => [began, ended])])].sort((one, other) => one - other);
+  const parts = times.slice(1).map((ended, at) => {
+    const began = times[at];
+    return { began, length: ended - began, isWork: spans.some((span) => span.isWork && span.began <= began && ended <= span.ended) };
+  });
+  const sum = (of) => parts.reduce((total, part) => total + of(part), 0);
+  const longest = Math.max(WAIT_SHARE * sum((part) => (part.isWork ? part.length : 0)), UNSHORTENED_MS);
+  const drawn = (part) => (part.isWork ? part.length : Math.min(part.length, longest));
+  const before = (time) => sum((part) => drawn(part) * Math.max(0, Math.min(1, (time - part.began) / part.length)));
+  const total = before(to);
+  return { share: (time) => before(time) / total, isShortened: parts.some((part) => drawn(part) < part.length) };
 }
 
 /** What the job does now, or has failed at, is no recorded step. It has begun when the last of those ended, or later. */
