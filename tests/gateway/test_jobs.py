@@ -3,11 +3,14 @@
 import asyncio
 import json
 
+from prometheus_client import CollectorRegistry, generate_latest
+
 from tests.gateway.office import FUNCTIONS, double, report
 from tests.gateway.simulated import at_desk
-from tests.gateway.test_doors import MOMENT_S, Attempt, policy
+from tests.gateway.test_doors import MOMENT_S, Attempt, policy, with_store
 from tests.gateway.test_metrics import samples
 from tests.gateway.test_rest import check
+from zmesh.gateway.metrics import MeshCollector
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.node import run_line
 
@@ -178,3 +181,43 @@ async def test_metrics_and_the_doctor_name_jobs_that_no_worker_can_take(desk):
     await run_line(context, "call report topic=007 --id later")
     assert await anna("GET", "jobs/report/later/arguments") == (200, {"topic": "007"})
     assert "no worker takes" in (await run_line(context, "jobs show later")).lines[3]
+
+
+@at_desk
+async def test_the_right_to_all_keys_is_none_to_jobs(desk):
+    await open_office(desk)
+    for _ in range(6):  # several pages of the store
+        await desk.network.remote(report).spawn("x" * 400_000)
+    for key in ("a", "\N{EURO SIGN}"):  # before and after those of jobs
+        await desk.network.state.strong(key).put(b"1")
+    reader = client(desk, "reader", "read >", "write >")
+    assert [each["key"] for each in (await reader("GET", "state?strong=true"))[1]] == ["a", "\N{EURO SIGN}"]
+    assert await reader("GET", "state?strong=true&prefix=~job/") == (200, [])
+    for method in ("GET", "DELETE"):
+        assert (await reader(method, "state/~job/double/status/first?strong=true"))[0] == 400
+
+
+@with_store
+async def test_a_watch_ends_when_the_machine_of_the_gateway_loses_its_right(desk):
+    await asyncio.sleep(5.0)
+    await open_office(desk)
+    anna = client(desk, "anna")
+    await anna("POST", "jobs/report?id=one", TIDES)
+    async with (
+        Attempt(desk, "http", anna.token, "GET /v1/jobs/", "report/one/events") as watch,
+        Attempt(desk, "http", anna.token, "GET /v1/jobs/", "report/one/result") as result,
+    ):
+        await desk.network.apply_policy(policy("desk", ["ask double"]))
+        await asyncio.sleep(MOMENT_S)
+        assert (watch.is_refused, result.is_refused) == (True, True), (watch.text, result.text)
+    assert await ids(anna) == ["first"]
+
+
+@at_desk
+async def test_a_collector_in_the_loop_has_the_numbers_of_jobs_from_its_second_scrape_on(desk):
+    await open_office(desk)
+    registry = CollectorRegistry()
+    registry.register(MeshCollector(desk.network))
+    for count in (None, 1):
+        assert samples(generate_latest(registry)).get("zmesh_jobs double done") == count
+        await asyncio.sleep(MOMENT_S)

@@ -269,7 +269,7 @@ class State:
     async def strong_items(self, prefix: str = "", *, timeout_s: float = TIMEOUT_S) -> dict[str, bytes]:
         """All strong keys with a prefix, sorted, with their values. Raises ``MinorityPartition``."""
         check_timeout(timeout_s, is_optional=False)
-        items, _ = await self._strong.items(_checked_prefix(prefix), timeout_s)
+        items, _ = await self._strong.items(_checked_prefix(prefix), timeout_s, skip=RESERVED_KEYS)  # such as jobs
         return {item.key: item.value for item in items if not item.key.startswith(RESERVED_KEYS)}
 
     async def strong_status(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:

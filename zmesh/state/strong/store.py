@@ -147,10 +147,11 @@ class StrongStore(ABC):
 
     # -- built on the methods above ------------------------------------------------------------------------------------
 
-    async def items(self, prefix: str, timeout_s: float) -> tuple[list[KeyValue], int]:
+    async def items(self, prefix: str, timeout_s: float, *, skip: str = "") -> tuple[list[KeyValue], int]:
         """All keys with a prefix, and a revision. A watch that starts after that revision misses no change.
 
-        The keys are read in pages, so some may be newer than the revision. The watch then reports them again.
+        The keys are read in pages, so some may be newer than the revision. The watch then reports them again. Of
+        the keys that begin with ``skip``, one page at most is read.
         """
         found: list[KeyValue] = []
         revision, after = 0, ""
@@ -164,6 +165,8 @@ class StrongStore(ABC):
             if not page.more:
                 return found, revision
             after = page.items[-1].key
+            if skip and after.startswith(skip):
+                after = max(after, f"{skip}\U0010ffff")
 
     def watch_patiently(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         """Like ``watch``, for users: once it has begun, it pauses while the mesh's policy forbids it."""
