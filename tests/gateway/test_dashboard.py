@@ -144,6 +144,7 @@ GUARDS: Final = {  # by node: its alert, if any, and its series
     "unsigned": ("AuditLogNotWitnessed", "audit_unsigned_seconds", "", "1800+15x40"),
     "alone": ("", "audit_unsigned_seconds", "", "1800+15x40"),
     "ending": ("CertificateEnds", "certificate_left_seconds", "", "86400+0x40"),
+    "failing": ("JobsFailed", "jobs_failed_total", "", "0+0x9 1+0x30"),
     "renewed": ("", "certificate_left_seconds", "", "20000000+0x40"),
     "authority": ("CertificateEnds", "machine_certificate_left_seconds", ',machine="attic"', "86400+0x40"),
 }
@@ -169,6 +170,10 @@ def test_the_alerts_fire_for_what_they_name_and_not_for_a_node_that_is_well(tmp_
             {"labels": f'{{alertname="Zmesh{alert}",node_id="{node}"}}', "value": 1} for node, alert in firing.items()
         ],
     }
+    for function, values in (("stuck", "3+0x40"), ("restarted", "0+0x20 3+0x20")):
+        name = f'zmesh_jobs_without_worker{{function="{function}"'
+        series += [{"series": f'{name},node_id="{node}"}}', "values": values} for node in "ab"]
+    expected["exp_samples"].append({"labels": '{alertname="ZmeshJobsWithoutWorker"}', "value": 1})
     tests = [{"interval": "15s", "input_series": series, "promql_expr_test": [expected]}]
     path = tmp_path / "alerts.json"
     path.write_text(json.dumps({"rule_files": [str(STATIC / "alerts.yml")], "tests": tests}), encoding="utf-8")
