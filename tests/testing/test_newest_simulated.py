@@ -6,7 +6,7 @@ import struct
 import pytest
 
 import zmesh
-from tests.integration.meshes import give_up_peer, near_size
+from tests.integration.meshes import give_up_peer, link_of, near_size
 from tests.testing.directed import directed
 from tests.testing.meshes import simulated
 from tests.testing.test_policy_changes_simulated import HUB, OPEN
@@ -171,6 +171,24 @@ async def test_pictures_of_a_higher_priority_come_first_and_starve_no_others(mes
     urgent = a.call(film, mesh, camera, 40, "front", priority=MessagePriority.HIGH)
     await asyncio.gather(urgent, a.call(film, mesh, camera, 40, "back"))
     assert 1 <= [message.group for message in eye.messages[2:20]].count("back") <= 3
+
+
+@directed
+async def test_a_stop_reaches_a_viewer_once_while_its_link_is_stuck(mesh):
+    a, b, camera = await studio(mesh)
+    await viewer(b, eye := Eye(mesh))
+    await asyncio.sleep(0.1)
+    transport = link_of(a.network, "b").transport
+    send, stuck = transport.send, []
+    transport.send = lambda parts: stuck.append(parts) or True
+    await a.call(film, mesh, camera, 1)
+    await a.call(camera.publish, "camera", HEAD.pack(-1, mesh.now), priority=MessagePriority.CRITICAL)
+    await asyncio.sleep(0.01)
+    assert eye.numbers == [-1]
+    transport.send = send
+    await a.call(lambda: [send(parts) for parts in stuck])
+    await asyncio.sleep(0.1)
+    assert eye.numbers == [-1, 0]
 
 
 @directed

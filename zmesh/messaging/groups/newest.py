@@ -16,11 +16,12 @@ from msgspec.structs import replace
 from zmesh.core.broadcast import PatternIndex, Record
 from zmesh.core.life import PRIORITIES, LossCause
 from zmesh.errors import PeerLost
-from zmesh.messaging.groups.members import PublishedMessages, group_of, id_prefix_of, topic_of
+from zmesh.interfaces import Outlet
+from zmesh.messaging.groups.members import HIGH, PublishedMessages, group_of, id_prefix_of, topic_of
 from zmesh.messaging.groups.parcels import NORMAL, Parcels
 from zmesh.messaging.link import LinkTable
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.wire.data import trace_of
+from zmesh.wire.data import encode, trace_of
 from zmesh.wire.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.wire.parcels import MAX_IN_ROUND, NewestMessage, NewestRound, Subject, WantNewest
 
@@ -125,7 +126,8 @@ def _size_of(message: NewestMessage) -> int:
 class NewestSubscribers:
     """The subscriptions of all nodes, this one included, for the newest messages that this node publishes."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, parcels: Parcels) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, parcels: Parcels, outlet: Outlet) -> None:
+        self._outlet = outlet
         self._runtime = runtime
         self._links = links
         self._parcels = parcels
@@ -250,7 +252,7 @@ class NewestSubscribers:
 
     def _send_due(self) -> None:
         due, self._due = self._due, {}
-        runtime = self._runtime
+        runtime, copies = self._runtime, dict[bytes, None]()
         for lane in sorted(due, key=lambda lane: -lane.priority):
             messages, covered = lane.take_round()
             round_ = NewestRound(lane.topic, lane.priority, runtime.incarnation, runtime.wall_ms(), messages, covered)
@@ -258,8 +260,13 @@ class NewestSubscribers:
                 lane.is_sending = True
                 runtime.tasks.spawn(self._send_large(lane, round_))
             else:
+                link = self._links.get(lane.node_id)
+                if lane.priority >= HIGH and messages and link is not None and link.unacknowledged:
+                    copies[lane.topic + encode(replace(round_, sent_ms=0))] = None  # the link may be full of pictures
                 self._parcels.tell(lane.node_id, round_)
                 self._send_soon(lane)
+        for copy in copies:
+            self._outlet.publish(copy)
 
     async def _send_large(self, lane: Lane, round_: NewestRound) -> None:
         (message,) = round_.messages

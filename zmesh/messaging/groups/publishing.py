@@ -173,9 +173,9 @@ class Groups:
         self.trees = BroadcastTrees(runtime, plane.dispatcher, links, self._members, seal, self._broadcasts_progressed)
         self._away: dict[str, None] = {}  # peers that are dead or have left
         self._parcels = parcels = Parcels(runtime, links)
-        self._newest = NewestSubscribers(runtime, links, parcels)
+        self.publisher = Publisher(plane, self._members, parcels, self.trees, self._away)
+        self._newest = self.publisher.newest
         self._viewers = Viewers(runtime, plane.mailboxes, self._members, parcels, self._newest)
-        self.publisher = Publisher(plane, self._members, parcels, self._newest, self.trees, self._away)
         self.subscriptions = Subscriptions(
             runtime, links, plane.mailboxes, self._members, self._viewers, parcels, self.trees.position_of
         )
@@ -688,7 +688,6 @@ class Publisher:
         plane: DataPlane,
         members: LocalMembers,
         parcels: Parcels,
-        newest: NewestSubscribers,
         trees: BroadcastTrees,
         away: Collection[str],
     ) -> None:
@@ -697,10 +696,10 @@ class Publisher:
         self.awaited: dict[str, None] = {}  # nodes that have joined and not yet subscribed to broadcasts
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
-        self._newest = newest
         self._large = LargeMessages(runtime, links, parcels, away)
         self._trees = trees
         self._outlet = runtime.carrier.new_outlet(self)
+        self.newest = newest = NewestSubscribers(runtime, links, parcels, self._outlet)
         self._topics: dict[bytes, PublishedTopic] = {}
         self.published: dict[str | None, PublishedTopic] = {}  # those that agents here have published to
         self._tidy_at = SPARE_TOPICS
@@ -726,7 +725,7 @@ class Publisher:
     def close(self, error: NetworkError) -> None:
         for topic in self._topics.values():
             topic.close(error)
-        self._newest.close()
+        self.newest.close()
         self._outlet.close()
 
     def topic(self, group: str | None) -> PublishedTopic:
@@ -775,13 +774,13 @@ class Publisher:
                 topic.deliver_retained(agent_id, last)
 
     def _offer_retained(self, node_id: str, note: WantRetained, _body: bytes | None) -> None:
-        if (node_id, note.topic) not in self._newest.lanes or not note.last:
+        if (node_id, note.topic) not in self.newest.lanes or not note.last:
             return
         pattern = group_of(note.topic) or ""
         for topic in self._topics.values():
             if topic.retained is not None and topic.matches(pattern):
                 records = topic.retained.last_records(note.last)
-                self._newest.offer_retained(node_id, note.topic, topic.origin.group or "", records)
+                self.newest.offer_retained(node_id, note.topic, topic.origin.group or "", records)
 
     # -- waiting for subscribers ---------------------------------------------------------------------------------------
 
@@ -896,9 +895,9 @@ class Publisher:
             if not self._may_subscribe(node_id, pattern):
                 self._patterns.discard(node_id, pattern)
                 ended.append((node_id, pattern))
-        for node_id, name in list(self._newest.lanes):
+        for node_id, name in list(self.newest.lanes):
             if not self._may_subscribe(node_id, group_of(name)):
-                self._newest.unsubscribe(node_id, name, LossCause.REFUSED, f"a policy forbids node {node_id} the group")
+                self.newest.unsubscribe(node_id, name, LossCause.REFUSED, f"a policy forbids node {node_id} the group")
                 ended.append((node_id, group_of(name) or ""))
         return ended
 
@@ -908,7 +907,7 @@ class Publisher:
         end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
         if number >= end or (found is not None and found.receipt_prefix != prefix):
             return None
-        if (node_id := self._newest.waits_for(group_of(topic) or "", number)) is not None:
+        if (node_id := self.newest.waits_for(group_of(topic) or "", number)) is not None:
             return report_with(MessageState.QUEUED, f"it is the newest, and waits until node {node_id} asks for it")
         if found is None or found.is_acknowledged(number):
             return report_with(MessageState.DELIVERED, "it was published, and all subscribed nodes have received it")
@@ -928,8 +927,8 @@ class Publisher:
         self.stop_expecting(node_id)
         self._declined.pop(node_id, None)
         self._patterns.forget(node_id)
-        for name in self._newest.topics_of(node_id):
-            self._newest.unsubscribe(node_id, name, LossCause.PEER_LOST, f"node {node_id} has gone, or has restarted")
+        for name in self.newest.topics_of(node_id):
+            self.newest.unsubscribe(node_id, name, LossCause.PEER_LOST, f"node {node_id} has gone, or has restarted")
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
         if link is not None:  # drop the notes about the positions of the earlier incarnation
@@ -943,7 +942,7 @@ class Publisher:
 
         A node that has only renumbered itself still has its patterns, and answers a note about each with its position.
         """
-        topics = [*map(topic_of, self._patterns.of(node_id)), *self._newest.topics_of(node_id)]
+        topics = [*map(topic_of, self._patterns.of(node_id)), *self.newest.topics_of(node_id)]
         self.forget_peer(node_id)
         for topic in topics:
             note = TopicNote(TopicNoteKind.TAIL, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
@@ -954,7 +953,7 @@ class Publisher:
     def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
         """Make the node a subscriber of all matching topics, or of their newest messages. False if it has too many."""
         pattern, is_newest = group_of(name) or "", name[0] == NEWEST
-        if not (self._newest.subscribe(node_id, name) if is_newest else self._patterns.add(node_id, pattern)):
+        if not (self.newest.subscribe(node_id, name) if is_newest else self._patterns.add(node_id, pattern)):
             self.refuse_subscription()
             return False
         for topic in () if is_newest else self._topics.values():
@@ -1019,7 +1018,7 @@ class Publisher:
         if note.kind is TopicNoteKind.POSITION:
             self._subscribe_pattern(node_id, note.topic)  # an old UNSUBSCRIBED may have come late here too
         elif note.kind is TopicNoteKind.UNSUBSCRIBED and note.topic[0] == NEWEST:
-            self._newest.unsubscribe(node_id, note.topic)
+            self.newest.unsubscribe(node_id, note.topic)
         elif note.kind is TopicNoteKind.UNSUBSCRIBED:
             self._patterns.discard(node_id, pattern)
 

@@ -276,6 +276,9 @@ class Subscriptions:
         if feed is None:
             return  # unsubscribed a moment ago
         try:
+            if data[0] == NEWEST:
+                self._viewers.receive_copy(peer.node_id, peer.incarnation, data[end:])
+                return
             frame = decode_topic_frame(data[end:] if len(data) < COPIED_BYTES else memoryview(data)[end:])
         except ProtocolViolation as violation:
             self._runtime.refuse(peer.node_id, violation)

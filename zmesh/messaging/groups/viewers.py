@@ -47,17 +47,18 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE
 from zmesh.security.policy.rules import Act
 from zmesh.wire.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
-from zmesh.wire.parcels import MAX_ASKED, NewestMessage, NewestRound, Subject, WantNewest, WantRetained
+from zmesh.wire.parcels import MAX_ASKED, NewestMessage, NewestRound, Subject, WantNewest, WantRetained, decode_parcel
 
 STALE_S: Final = 0.03  # a message that has waited longer may have a successor: about one picture of a camera
 ANSWER_S: Final = 0.25  # for the answer to that question. Then the agent gets what there is: the publisher may be gone
+ROUND_FADING: Final = 0.8  # with each round, of the time that the last answer took: it may have been an exception
 MAX_TURNS: Final = 2  # that other messages of the agent may take, before a message joins them in the mailbox
 
 
 class Source:
     """The messages of one priority that one publisher sends for one subscription of this node."""
 
-    __slots__ = ("asked", "asked_at", "delay_ms", "incarnation", "is_owed", "node_id", "priority", "topic")
+    __slots__ = ("asked", "asked_at", "delay_ms", "incarnation", "is_owed", "node_id", "priority", "round_s", "topic")
 
     def __init__(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> None:
         """``topic`` is empty for a publisher of an earlier version, which sends everything, and answers no question."""
@@ -68,6 +69,7 @@ class Source:
         self.is_owed = False  # the publisher waits until this node asks for the next round
         self.asked: list[Subject] = []  # the open question
         self.asked_at = -inf
+        self.round_s = 0.0  # how long an answer takes: to ask is of no use for a message that has waited less
         self.delay_ms = 0  # of a round that has not waited, by the wall clocks of both nodes, which may differ
 
 
@@ -108,7 +110,7 @@ class Viewer:
         self._due = due
         self._stocks: list[dict[Source, Stock]] = [{} for _ in range(PRIORITIES)]  # each source in its turn
         self._hands = [Hand(self) for _ in range(PRIORITIES)]
-        # The number of the last message of each subject: retained messages may repeat it.
+        # The number of the last message of each subject: retained messages and copies may repeat it.
         self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
         self._turns = 0  # that other messages of the agent have had, while one waited here
         self._overtaken = 0  # how often in a row a lower priority had to wait: then it has a turn
@@ -208,14 +210,14 @@ class Viewer:
         self.wake()
 
     def _want(self, source: Source) -> None:
-        if source.is_owed:
+        if source.is_owed and not source.asked:  # else the round would grow old behind the answer
             source.is_owed = False
             self._parcels.tell(source.node_id, WantNewest(source.topic, source.priority))
 
     def _is_settled(self, source: Source, stock: Stock, subject: Subject) -> bool:
         """Whether a message is as new as any that can be had. If that is not known, ask its publisher."""
         now = self._runtime.clock()
-        if now - stock.newest_at[subject] <= STALE_S or not source.topic:
+        if now - stock.newest_at[subject] <= max(STALE_S, source.round_s) or not source.topic:
             return True
         if not source.asked:
             source.asked, source.asked_at = list(islice(stock.waiting.by_subject, MAX_ASKED)), now
@@ -387,12 +389,24 @@ class Viewers:
 
     def _receive(self, node_id: str, round_: NewestRound, body: bytes | None) -> None:
         """Raises ``ProtocolViolation``."""
-        messages, pattern = round_.messages, round_.topic[1:-1].decode(errors="replace")
-        if not all(matches(pattern, one.group) for one in messages) or (body is not None and len(messages) != 1):
+        messages = round_.messages
+        if not _fits_topic(round_) or (body is not None and len(messages) != 1):
             raise ProtocolViolation("malformed_note", "a round with messages that were not asked for")
         if body is not None:
             round_ = replace(round_, messages=[replace(messages[0], payload=body)])
         self._take(node_id, round_, self._runtime.clock() + self._runtime.patient(UNKNOWN_S))
+
+    def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
+        """Take the copy of an urgent round from the publish socket. Raises ``ProtocolViolation``."""
+        round_, may_publish = decode_parcel(data), self._runtime.access.may_publish
+        if not isinstance(round_, NewestRound) or not _fits_topic(round_):
+            raise ProtocolViolation("malformed_frame", "a frame for viewers that is no round of theirs")
+        if round_.incarnation == incarnation and round_.topic in self.by_topic:
+            source = self._source(node_id, incarnation, round_.topic, round_.priority)
+            known = [one for one in round_.messages if may_publish(node_id, one.group, one.from_agent) is not None]
+            for viewer in self.by_topic[round_.topic]:
+                wanted = [one for one in known if self._is_wanted(viewer, round_.topic, one)]
+                viewer.put(source, self._for(viewer, node_id, wanted), self._runtime.clock())
 
     def _take(self, node_id: str, round_: NewestRound, known_by: float) -> None:
         runtime, topic, now = self._runtime, round_.topic, self._runtime.clock()
@@ -405,9 +419,10 @@ class Viewers:
         source = self._source(node_id, round_.incarnation, topic, round_.priority)
         delay_ms, confirmed = runtime.wall_ms() - round_.sent_ms, source.asked[: round_.covered]
         if round_.covered:  # it was asked for just now: this shows how long a round takes
-            source.asked, source.delay_ms = [], delay_ms
+            source.asked, source.delay_ms, source.round_s = [], delay_ms, min(now - source.asked_at, 2 * ANSWER_S)
         else:
             source.is_owed, source.delay_ms = True, min(source.delay_ms, delay_ms)
+            source.round_s *= ROUND_FADING
         for viewer in self.by_topic[topic]:
             wanted = [one for one in round_.messages if self._is_wanted(viewer, topic, one)]
             viewer.put(source, self._for(viewer, node_id, wanted), now - (delay_ms - source.delay_ms) / 1000)
@@ -441,3 +456,8 @@ class Viewers:
         agent_id, is_received_by = viewer.agent_id, self._members.is_received_by
         own = agent_id if node_id == self._runtime.node_id else None
         return [one for one in messages if one.from_agent != own and not is_received_by(agent_id, topic_of(one.group))]
+
+
+def _fits_topic(round_: NewestRound) -> bool:
+    pattern = round_.topic[1:-1].decode(errors="replace")
+    return all(matches(pattern, one.group) for one in round_.messages)
