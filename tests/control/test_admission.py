@@ -222,7 +222,10 @@ def test_members_would_be_told_of_where_nobody_remembers_who_was_let_in(
 
 
 @pytest.mark.parametrize("until", ["refused", pytest.param("reported", marks=pytest.mark.slow)])
-def test_an_unknown_key_is_refused_on_the_members_ports(pair: tuple[Node, Node], until: str) -> None:
+def test_an_unknown_key_is_refused_on_the_members_ports(
+    pair: tuple[Node, Node], until: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "CONTROL_HOLD_S", 0.0)
     a, _ = pair
     keys = NodeKeys.generate()
     with client(keys, a.identity.curve_public, a.port + 1) as dealer:

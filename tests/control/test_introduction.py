@@ -57,6 +57,14 @@ def invitation_to(mesh: Mesh, *addresses: str) -> Invitation:
     return parse_join_string(mesh.authority.create_invitation(now_ms(), HOUR_MS, addresses))
 
 
+def test_a_machine_that_asks_twice_uses_its_invitation_once(mesh: Mesh, founder: Node) -> None:
+    """It asks at each address, and the requests of other machines may come in between."""
+    addresses = [f"tcp://127.0.0.1:{founder.port}"]
+    invitation = parse_join_string(mesh.authority.create_invitation(now_ms(), HOUR_MS, addresses, machines=3))
+    keys = {name: NodeKeys.generate() for name in "xyz"}
+    assert [enrol(invitation, name, keys[name], PATIENCE_S).name for name in "xyxz"] == list("xyxz")
+
+
 def test_the_enrolled_can_join_at_once(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
     invitation = invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}")
     enrolled = enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S)

@@ -7,9 +7,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 
 import pytest
 
+from tests.integration.meshes import node_of
 from zmesh import Agent, AgentMessage, AgentNetwork, Receipt
 from zmesh.config import PRESETS, MembershipSettings, Preset
 from zmesh.core.membership import view
+from zmesh.messaging.groups.publishing import FEW_MEMBERS
 from zmesh.testing import GroupsSnapshot, Place, Simulation, direct, inspect_node
 
 NODES = 12
@@ -234,3 +236,42 @@ def test_a_mesh_that_grows_past_its_near_size_and_back_loses_nothing(monkeypatch
         assert mesh.lost() == 0
 
     run(1, director)
+
+
+def costs_of_a_join(count: int) -> tuple[float, float]:
+    """The control frames and the links of the mean node, until all of so many that start at once know every agent."""
+    costs: list[float] = []
+
+    async def director(simulation: Simulation) -> None:
+        mesh = Mesh(simulation, count)
+        await mesh.complete()
+        networks = mesh.networks.values()
+        costs.append(sum(node_of(network).control.statistics().frames_sent for network in networks) / count)
+        costs.append(sum(len(inspect_node(network).links) for network in networks) / count)
+        assert not any(mesh.groups(number).subscribed_to for number in range(2, count + 1))
+
+    run(0, director)
+    return costs[0], costs[1]
+
+
+@pytest.mark.slow
+def test_a_join_costs_a_node_no_links_and_its_frames_grow_slower_than_the_mesh(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=1)))
+    (frames, links), (more_frames, more_links) = costs_of_a_join(16), costs_of_a_join(32)
+    assert links == more_links == 0
+    assert more_frames < 2 * frames < 260
+
+
+def test_among_many_only_a_node_that_publishes_is_subscribed_to_and_its_first_message_is_heard() -> None:
+    async def director(simulation: Simulation) -> None:
+        mesh = Mesh(simulation, FEW_MEMBERS)
+        await mesh.complete()
+        last = FEW_MEMBERS + 1
+        await join(mesh, last)
+        await mesh.do(last, lambda agent: agent.join_group("news"))
+        assert mesh.groups(last).subscribed_to == {}
+        await mesh.do(5, lambda agent: delivered(agent.publish("news", b"first")))
+        await mesh.all_have_heard([b"first"], [last], 5)
+        assert list(mesh.groups(last).subscribed_to) == ["n5"]
+
+    run(0, director)

@@ -374,6 +374,11 @@ class ListenerMonitor:
         self._failure: MonitorEvent | None = None
         self.unfinished: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}  # by address: when, and what happened
 
+    @property
+    def connections(self) -> int:
+        """How many connections are open, including those in a handshake."""
+        return len(self._addresses)
+
     def handle(self) -> None:
         """Handle the events of the socket."""
         for event in self._monitor.events():

@@ -28,6 +28,7 @@ from zmesh.interfaces import ControlAddress
 from zmesh.process.threads import apart
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
+    DIALLER_EVENTS,
     EVENTS,
     HANDSHAKE_MS,
     KEEPALIVE,
@@ -206,6 +207,8 @@ class _Link(Struct):
     connector: Connector
     patience_until: float
     is_connected: bool = False
+    is_accepted: bool = False  # its first TCP connection stands
+    has_failed: bool = False  # that has ended
     waiting: dict[str, bytes] = field(default_factory=dict)
 
 
@@ -241,6 +244,11 @@ class ControlLinks:
         """The address to which the node's present connection leads, if it is up."""
         link = self.open_links.get(node_id)
         return link.route if link is not None and link.is_connected else None
+
+    def is_shaking_hands(self, node_id: str) -> bool:
+        """Whether the node's machine has accepted our first connection, and its handshake is still under way."""
+        link = self.open_links.get(node_id)
+        return link is not None and link.is_accepted and not link.is_connected
 
     def set_route(self, node_id: str, route: ControlAddress) -> None:
         """Set the address for messages to the node.
@@ -317,7 +325,7 @@ class ControlLinks:
         try:
             with needs_files():
                 dealer = client_socket(self._context, identity.curve_public, identity.curve_secret, route.curve_public)
-                monitor = monitored(self._context, dealer)
+                monitor = monitored(self._context, dealer, DIALLER_EVENTS | int(zmq.EVENT_CONNECTED))
         except NoMoreFiles as error:
             report_no_more_files(self._incidents, identity.node_id, node_id, error)
             return None
@@ -358,6 +366,9 @@ class ControlLinks:
             return
         for event in link.monitor.events():
             link.connector.note(event.event)
+            if event.event in (zmq.EVENT_CONNECTED, zmq.EVENT_DISCONNECTED):
+                link.is_accepted = event.event == zmq.EVENT_CONNECTED and not link.has_failed
+                link.has_failed |= event.event == zmq.EVENT_DISCONNECTED
             if event.event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 link.is_connected = True
             elif event.event == zmq.EVENT_DISCONNECTED and link.is_connected:
@@ -500,8 +511,10 @@ class PeerRoutes:
         elif not (is_member and self._guess(to)):
             self._introduce_to(to)
 
-    def greeted_by(self, contact: Contact) -> None:
+    def greeted_by(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
         """Note that a node has introduced itself. It knows us then, so a guess of its route spares an introduction."""
+        if is_in_crowd and _has_one_address(contact) and len(self._answering) < MAX_MACHINES:
+            self._answering.setdefault((contact.machine, contact.hosts), contact.hosts[0])
         if self._found.get(contact.node_id) != contact and self._guess(contact):
             self._met.add(contact.node_id)
 

@@ -16,6 +16,7 @@ import zmq
 from zmesh.config import PORTS_PER_NODE, Timings, membership_settings
 from zmesh.control.admission import AdmittedNode, AllowList
 from zmesh.control.connections import GOODBYE_LINGER_MS, ControlLinks, PeerRoutes, PortProbes, Reactor, receive_frames
+from zmesh.control.crowd import Crowd
 from zmesh.control.notices import ENDS, MemberNotices
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.machine import Membership
@@ -32,6 +33,7 @@ from zmesh.core.membership.messages import (
     NotifyRecord,
     ProbeOutcome,
     ProbePort,
+    Proposal,
     Renumber,
     ReportIncident,
     RulingsChanged,
@@ -166,9 +168,14 @@ class Members:
         notify: Callable[[ControlNotice], None],
         introduce: Callable[[Contact], None],
         lost: Callable[[str], None],
+        at_the_door: Callable[[], int],
     ) -> None:
-        """``introduce`` connects to a node at all its addresses. ``lost`` is called when a member has died or left."""
+        """``introduce`` connects to a node at all its addresses. ``lost`` is called when a member has died or left.
+
+        ``at_the_door`` counts the open connections of the introduction port.
+        """
         settings = membership_settings(timings)
+        self._crowd = Crowd(lambda: at_the_door() + len(self.machine.records.wants), settings.slowness)
         own = Alive(contact_of(record), 0, record.version, b"", record.certificate)
         notary = StatementSigner(identity, verifier, now_ms)
         self.record = record
@@ -285,9 +292,22 @@ class Members:
                 self._confirmed_ms = self.heard_ms[sender]
         else:
             self.has_news = True
+            if self._waits_in_crowd(sender, message):
+                return
         if effects := self.machine.receive(self._clock(), sender, message):
             self.has_news = True
             self._do(effects)
+
+    def _waits_in_crowd(self, sender: str, message: MembershipMessage) -> bool:
+        alive = message.alive if isinstance(message, Hello | ViewRequest) else None
+        if isinstance(message, Hello | ViewRequest) and alive and self.machine.is_alone(alive, message.digest):
+            is_held = alive.node_id == sender and self._crowd.holds(self._clock(), sender, message)
+            if is_held:
+                self._do(self.machine.expect(self._clock(), alive))
+            return is_held
+        if alive is not None or isinstance(message, Proposal):  # it has a view, or says goodbye
+            self._crowd.forget(sender)
+        return False
 
     def connection_closed(self, descriptor: int) -> None:
         """Handle the end of an incoming control connection. Our own connection to that node may still be up."""
@@ -308,13 +328,15 @@ class Members:
         """The same without the protocol's deadline."""
         if self.machine.left:
             return inf
-        return earliest(self._probes.next_deadline(), *self._returning.values())
+        return earliest(self._probes.next_deadline(), self._crowd.due, *self._returning.values())
 
     def handle_timeout(self) -> None:
         now = self._clock()
         self._probes.handle_timeout()
         for node_id in [node_id for node_id, at in self._returning.items() if at <= now]:
             del self._returning[node_id], self.plane_state.expelled[node_id]
+        for sender, request in self._crowd.release(now).items() if self._crowd.due <= now else ():
+            self._do(self.machine.receive(self._clock(), sender, request))
         if (due := self.machine.next_deadline()) is not None and due <= now:
             self._note_data_traffic()
             self._do(self.machine.handle_timeout(self._clock()))
@@ -366,7 +388,10 @@ class Members:
 
     def greeted_by(self, contact: Contact) -> None:
         """Handle a node that has introduced itself to us and was accepted."""
-        self._routes.greeted_by(contact)
+        member = self.view.members.get(contact.node_id)
+        if member is None or member.incarnation < contact.incarnation:
+            self._crowd.introduced(self._clock(), contact.node_id)
+        self._routes.greeted_by(contact, is_in_crowd=self._crowd.is_there)
         self._notices.settle(contact.node_id)
         self._meet(contact)
 
@@ -413,10 +438,13 @@ class Members:
 
     def disconnected(self, node_id: str) -> None:
         """Handle a connection of either plane that broke or could not be established."""
-        self._routes.unreached(node_id)
+        is_slow = self._links.is_shaking_hands(node_id)  # an introduction would only add to its work
+        if not is_slow:
+            self._routes.unreached(node_id)
         member = self.machine.view.members.get(node_id)
         near = self.machine.view.is_near  # in a wide mesh, all nodes would connect at once, mostly in vain
-        if member is not None and node_id != self.record.node_id and (near or len(member.contact.hosts) > 1):
+        may_have_other_route = member is not None and len(member.contact.hosts) > 1 and not is_slow
+        if member is not None and node_id != self.record.node_id and (near or may_have_other_route):
             self._routes.doubt(member.contact)
         self._do(self.machine.disconnected(self._clock(), node_id))
 
@@ -577,6 +605,7 @@ class Members:
             except CertificateRefused as refusal:
                 self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
             self._routes.settled(node_id)
+            self._crowd.forget(node_id)
             if self.machine.view.is_near:
                 self._routes.find(alive.contact, is_member=True)
             else:

@@ -394,6 +394,7 @@ class ControlLoop:
             notify=notify,
             introduce=lambda contact: self.introductions.introduce(contact),
             lost=lambda node_id: self.introductions.lost(node_id),
+            at_the_door=lambda: self.listeners[0].connections,
         )
         self.introductions = Introductions(
             context=context,
@@ -421,7 +422,7 @@ class ControlLoop:
         )
         # Of the four ports, only connections to the control port show whether a node is alive.
         closed = (_ignore, self.members.connection_closed, _ignore, _ignore)
-        self.listeners = [
+        self.listeners: list[ListenerMonitor] = [
             ListenerMonitor(monitor, bound.base_port + number, incidents, zap.has_admitted, closed[number])
             for number, monitor in enumerate(bound.monitors)
         ]

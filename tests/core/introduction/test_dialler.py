@@ -182,3 +182,11 @@ def test_an_address_that_nobody_has_any_more_leaves_its_place_to_others() -> Non
         assert machine.forget_address(float(number), f"host-{number}", 7650) == [CloseDial(dials[f"host-{number}"])]
     assert machine.next_deadline() is None
     assert machine.forget_address(float(number), "unknown", 7650) == []
+
+
+def test_a_connected_dial_is_reported_in_time_and_still_takes_a_late_answer() -> None:
+    machine = dialler()
+    (dial,) = opened(machine.dial_address(0.0, "10.0.0.1", 7650, persistent=True)).values()
+    assert machine.handle_timeout(DIAL_TIMEOUT_S, [dial]) == [SeedUnanswered("10.0.0.1", 7650, "no answer")]
+    assert machine.handle_timeout(2 * DIAL_TIMEOUT_S, [dial]) == []
+    assert DialSucceeded(B, "10.0.0.1", 7650) in machine.answered(2.5 * DIAL_TIMEOUT_S, dial, B, "10.0.0.1")

@@ -131,3 +131,13 @@ def test_a_neighbour_that_is_no_member_any_more_is_dropped() -> None:
 def test_some_members_are_nobodys_choice() -> None:
     overlay = Overlay("n0", Rings(NAMES), lambda name: name == "n7")
     assert overlay.review(0.0).greet == ["n7"]
+
+
+def test_where_answers_are_slow_further_members_are_not_tried_as_soon() -> None:
+    overlay = Overlay("n0", Rings(NAMES), first_try_s=4 * TRY_S)
+    first, *others = overlay.review(0.0).greet
+    overlay.heard(3 * TRY_S, first)
+    assert (overlay.review(3 * TRY_S).greet, overlay.try_s) == ([], 9 * TRY_S)
+    for name in others:
+        overlay.heard(3 * TRY_S, name)
+    assert overlay.review(10 * TRY_S) == NeighbourChanges()

@@ -195,6 +195,14 @@ class Membership:
             self._own_membership.meet(contact)
         return self._end()
 
+    def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
+        """Fetch the record of a newcomer whose request to join is held back: all members will ask for it here."""
+        self.begin(now)
+        if not self.left and self.state.is_news(alive) and self.state.verifies(alive):
+            self.state.meet(alive.contact)
+            self.records.expect(alive, alive.node_id)
+        return self._end()
+
     def port_probed(self, now: float, node_id: str, outcome: ProbeOutcome) -> Sequence[MembershipEffect]:
         """Process the outcome of a ``ProbePort``."""
         self.begin(now)

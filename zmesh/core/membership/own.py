@@ -185,7 +185,7 @@ class OwnMembership:
             self._reset()
         if len(state.view) > 1 and not self.is_out:
             self._proposals.put(state.own)
-        elif len(state.view) == 1 and self.seeds:
+        elif len(state.view) == 1 and self._hello_at < FOREVER:
             self._hello_at = state.now  # a join that still waits for others then needs no second view for this change
             self._settle_due()
 

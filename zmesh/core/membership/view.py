@@ -191,11 +191,11 @@ def _turn(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
 
 
 MAX_MEMBERS = 16_384  # limits what malicious members can make this node store
-MAX_STRANGERS = 256
+MAX_STRANGERS = 1024  # as ``MAX_EXPECTED``
 HISTORY = 8  # views; a node that missed more of them gets all members
 BATCH_MEMBERS: Final = 1000  # from this view size on, changes wait for up to ``batch_max_s``
 BATCH_LEAST: Final = 0.1  # smaller views wait for a proportional share of that, but at least this one
-BATCH_LEAST_OF_MANY: Final = 1 / 3  # the same while many changes wait in a wide view
+BATCH_MEMBERS_OF_MANY: Final = 200  # replaces ``BATCH_MEMBERS`` while many changes wait in a wide view
 RECENT_S: Final = 10.0  # each view within this time makes changes wait longer
 
 
@@ -306,8 +306,8 @@ class MembershipState:
         """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
         recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.slowness)
         wait: float = self.settings.batch_s * (2.0 if self.view.is_near else 4.0) ** recent
-        least = BATCH_LEAST_OF_MANY if are_many and not self.view.is_near else BATCH_LEAST
-        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / BATCH_MEMBERS, least), 1.0))
+        members = BATCH_MEMBERS_OF_MANY if are_many and not self.view.is_near else BATCH_MEMBERS
+        return min(wait, self.settings.batch_max_s * min(max(len(self.view) / members, BATCH_LEAST), 1.0))
 
     def _counts(self, accusation: Accusation, gone: Removal) -> bool:
         is_about = (accusation.node_id, accusation.incarnation, accusation.life) == (
