@@ -518,9 +518,9 @@ def sizes_watched() -> list[int]:
             if place.name == "n0":
                 await plan.put(b"12")
             await asyncio.sleep(12.0 - asyncio.get_running_loop().time())
-            for number in range(6):  # whichever of them tells n3 of changes
-                await network.state.put(f"{place.name} {number}", bytes(900_000))
             if place.name == "n0":
+                for _ in range(5):  # they use up the credit of n3, which stands still
+                    await plan.put(bytes(300_000))
                 await plan.put(bytes(400_000))
                 await plan.put(b"1")
                 is_written.append(True)
@@ -529,11 +529,14 @@ def sizes_watched() -> list[int]:
     async def scenario(simulation: Simulation) -> None:
         await asyncio.sleep(5.0)  # in which three get a vote
         simulation.start("n3", watch)
-        await simulation.until(lambda: is_written and found and found[-1] == 1, 60.0, "the last value")
+        await asyncio.sleep(11.95 - asyncio.get_running_loop().time())
+        with simulation.paused("n3"):
+            await simulation.until(lambda: is_written, 1.0, "the writes")
+        await simulation.until(lambda: found and found[-1] == 1, 60.0, "the last value")
         await asyncio.sleep(5.0)
 
     run(scenario, write, write, write, conditions=Conditions(Delay.uniform(0.01, 0.012)))
-    return found
+    return [size for size in found if size != 300_000]
 
 
 @pytest.mark.slow
