@@ -760,8 +760,9 @@ class AgentNetwork:
     def refusals_by_door(self) -> dict[tuple[str, str], int]:
         """How often outsiders were refused since the node joined, by door and cause. Raises ``NotJoined``.
 
-        The doors are ``http``, ``websocket``, ``mcp`` and ``command``. The causes are ``token`` (missing, wrong,
-        expired or revoked), the token's ``limits``, the ``policy`` for its roles, and the rights of the ``node``.
+        The doors are ``http``, ``websocket``, ``mcp``, ``a2a`` and ``command``. The causes are ``token`` (missing,
+        wrong, expired or revoked), the token's ``limits``, the ``policy`` for its roles, and the rights of the
+        ``node``.
         """
         return dict(self._joined.auditor.doors.counts)
 

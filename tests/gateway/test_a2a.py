@@ -132,6 +132,11 @@ async def test_a_card_names_the_address_that_the_client_has_called(desk):
         card = await partner.card("größe", "/mesh", Host="[::1]:8080", **headers)
         assert card["supportedInterfaces"][0]["url"] == f"{expected}/a2a/gr%C3%B6%C3%9Fe/"
     assert await partner.card("größe", "/mesh", Host="a.example/x?") == 400
+    exchange = desk.begin("GET", f"/mesh/a2a/größe{CARD}", partner.token, Host="desk")
+    headers = dict((await exchange.heard.get())["headers"])
+    assert headers[b"cache-control"].startswith(b"private")
+    await exchange.part()
+    assert await partner.card("größe", "/mesh", Host="desk", **{"If-None-Match": headers[b"etag"].decode()}) == 304
 
 
 # -- messages ----------------------------------------------------------------------------------------------------------

@@ -164,7 +164,8 @@ class Tasks(ClientExtension):
         return CallToolResult.model_validate(found["result"])
 
 
-@pytest.mark.parametrize("transport", ["http", pytest.param("pipe", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("transport", ["http", "pipe"])
 def test_the_official_client_follows_a_job_as_a_task_and_by_its_id(tmp_path, transport):
     async def connected(stack, network, **options):
         if transport == "pipe":

@@ -165,8 +165,8 @@ def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
     parameters: Json = info.arguments.get("properties", {})
     arguments: Json = {}
     data = [part.data for part in parts if part.data is not msgspec.UNSET]
-    for value in data:
-        arguments |= _by_name(value, info, arguments)
+    for each in data:
+        arguments |= _by_name(each, info, arguments)
     for part in _files(parts):
         name = next((name for name in file_parameters(info) if name not in arguments), None)
         if name is None:

@@ -113,7 +113,7 @@ def _is_sound(info: FunctionInfo) -> bool:
 async def function_named(rights: Rights, name: str) -> FunctionInfo:
     """The description of a function. Raises ``Refused``, ``UnknownFunction``."""
     rights.check(ASK, name)
-    for info in await rights.network.functions(name):
+    for info in filter(_is_sound, await rights.network.functions(name)):
         return info
     if function_at(rights.network, Capability(name)) is not None:
         raise UnknownFunction(

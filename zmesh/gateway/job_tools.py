@@ -163,7 +163,7 @@ async def _detailed(job: OutsiderJob) -> Json:
     if status.state not in ("done", "failed"):
         return task
     try:
-        told = {"result": in_one_line(await job.result_json())}
+        told = {"result": in_one_line(await job.result_json(POLL_MS / 1000))}  # somebody may just have retried it
     except HandlerFailed as error:
         if not error.is_expected:
             return task | {"status": "failed", "error": {"code": INTERNAL_ERROR, "message": str(error)}}
