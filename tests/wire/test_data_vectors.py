@@ -26,6 +26,7 @@ from zmesh.wire.data import (
     encode_failure,
     encode_retained,
 )
+from zmesh.wire.parcels import decode_parcel
 
 ONLY_OTHERS_SEND = {"short", "longer"}
 
@@ -40,7 +41,7 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 
 def test_the_pages_have_every_vector() -> None:
-    assert (len(FRAMES), len(TOPICS)) == (24, 5)
+    assert (len(FRAMES), len(TOPICS)) == (24, 6)
     assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (35, 13, 4)
 
 
@@ -136,6 +137,15 @@ def test_a_retained_part_is_its_name_and_a_page() -> None:
     page = decode_retained(body)
     assert msgspec.to_builtins(page, builtin_types=[bytes]) == meaning
     assert encode_retained(b"glab\0", page) == data
+
+
+def test_parcels_are_read_and_made_as_the_page_says() -> None:
+    for data, meaning in accepted("05-broadcast", of="parcel").values():
+        assert msgpack.packb(meaning) == data == encode(decode_parcel(data))
+    for data, reason in refused("05-broadcast", of="parcel").values():
+        with pytest.raises(ProtocolViolation) as refusal:
+            decode_parcel(data)
+        assert refusal.value.reason == reason
 
 
 def test_a_repair_brings_a_published_part() -> None:

@@ -72,6 +72,7 @@ from zmesh.registry.registry import StartupPeers
 from zmesh.security.pauses import Pauses
 from zmesh.security.policy.rules import EVERYONE, Act
 from zmesh.security.sealing import purpose_of_publication
+from zmesh.version import __version__
 from zmesh.wire.data import (
     BroadcastTerms,
     MessageReport,
@@ -454,6 +455,9 @@ class Groups:
         self._leave_queue(agent, group)
         agent_id = agent.agent_id
         feeds = await self._subscribe(agent_id, checked_group(group), last, is_newest)
+        if is_newest and last and (older := [feed.node_id for feed in feeds if not feed.keeps_newest]):
+            text = "group %r: %s runs an earlier version of zmesh, whose retained messages newest=True does not bring"
+            logger.warning(text, group, older[0])
         recalls = self.subscriptions.recalls
         wait_s = self._runtime.patient(GROUP_TIMEOUT_S)
         try:
@@ -569,7 +573,7 @@ class Groups:
         before = self._peers.get(node_id)
         is_new = before is None or before[0].incarnation != incarnation
         self._peers[node_id] = record, address
-        self._parcels.set_peer(node_id, record.parcel_bytes)
+        self._parcels.set_peer(node_id, self._parcel_bytes_of(record))
         self._connect(record, address, is_in_groups=self._is_in_groups)
         if before is not None and is_new:
             self.publisher.forget_incarnation(node_id)
@@ -590,7 +594,14 @@ class Groups:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
 
     def _subscribe_at(self, record: NodeRecord, address: PeerAddress | None) -> None:
-        self.subscriptions.connect(record.node_id, record.incarnation, address, keeps_newest=record.parcel_bytes > 0)
+        self.subscriptions.connect(
+            record.node_id, record.incarnation, address, keeps_newest=self._parcel_bytes_of(record) > 0
+        )
+
+    def _parcel_bytes_of(self, record: NodeRecord) -> int:
+        """A node of an earlier version that passes a record on leaves out the fields that it does not know."""
+        is_shortened = not record.tells_rulings and record.software.endswith(f" {__version__}")
+        return self._runtime.max_message_bytes if is_shortened else record.parcel_bytes
 
     def _connect_all(self, *, is_in_groups: bool) -> None:
         for record, address in self._peers.values():
