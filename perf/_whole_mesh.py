@@ -11,6 +11,7 @@ import contextlib
 import gc
 import os
 import signal
+import sys
 import time
 import traceback
 from collections import Counter
@@ -98,6 +99,9 @@ class WholeMesh:
         try:
             for pipe in (ours, *self.pipes.values()):
                 pipe.close()
+            if len(numbers) > 1:  # as docs/operate.md advises for many nodes in one process
+                sys.setswitchinterval(0.2)
+                gc.set_threshold(100_000)
             zmesh.run(_serve(theirs, numbers, home, settings))
         except EOFError:
             pass  # the script has ended

@@ -1,9 +1,10 @@
 """What whole nodes cost on one machine: at rest, when many start at once, and a thousand of them.
 
 Run: ``python perf/whole_nodes.py --case join/60 --runs 1``. Each node is an ``AgentNetwork`` with its own keys and an
-agent. They have a process each and the default timings, except in the case ``thousand``. They use no Unix sockets, as
-if each had a machine of its own; with ``--ordinary`` they do, and listen on all interfaces. The clock of a join starts
-when the machines are enrolled and Python has imported zmesh. docs/figures.md has the figures.
+agent. They have the default timings, except in the case ``thousand``; ``CASES`` says how many share a process.
+They use no Unix sockets, as if each had a machine of its own; with ``--ordinary`` they do, and listen on all
+interfaces. The clock of a join starts when the machines are enrolled and Python has imported zmesh.
+docs/figures.md has the figures.
 """
 
 from __future__ import annotations
@@ -29,9 +30,8 @@ GOALS: Final = (
 GONE: Final = zmesh.NodeStatus.DISCONNECTED
 SETTLE_S: Final = 5.0
 REST_S: Final = 10.0
-PER_PROCESS: Final = 25  # of the thousand
 # The settings of docs/operate.md for a thousand nodes on two cores.
-SLOW: Final = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=60.0, dead_after_s=120.0, least_wait_s=120.0)
+SLOW: Final = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=60.0, dead_after_s=120.0, resume_window_s=300.0)
 
 Settings = Mapping[str, Any]
 
@@ -131,37 +131,45 @@ def use(mesh: WholeMesh) -> dict[str, float]:
     return times | {"healthy_removed": len(set().union(*mesh.ask(dead_ones)) - {f"node-{mesh.nodes - 1}"})}
 
 
-def rest(nodes: int, settings: Settings) -> Measured:
-    with enrolled(nodes, 1, settings) as mesh:
+def rest(nodes: int, per_process: int, settings: Settings) -> Measured:
+    with enrolled(nodes, per_process, settings) as mesh:
         _joined(mesh)
         return _at_rest(mesh)
 
 
-def join(nodes: int, settings: Settings) -> Measured:
-    with enrolled(nodes, 1, settings) as mesh:
+def join(nodes: int, per_process: int, settings: Settings) -> Measured:
+    with enrolled(nodes, per_process, settings) as mesh:
         return _joined(mesh)
 
 
-def thousand(nodes: int, settings: Settings) -> Measured:
-    with enrolled(nodes, PER_PROCESS, {**settings, "timings": SLOW}) as mesh:
+def thousand(nodes: int, per_process: int, settings: Settings) -> Measured:
+    with enrolled(nodes, per_process, {**settings, "timings": SLOW}) as mesh:
         return _joined(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
 
 
-CASES: Final = {"rest/60": (rest, 60), "join/60": (join, 60), "join/200": (join, 200), "thousand": (thousand, 1000)}
+CASES: Final = {  # with the number of nodes, and of those in one process
+    "rest/60": (rest, 60, 1),
+    "join/60": (join, 60, 1),
+    "join/200": (join, 200, 50),
+    "thousand": (thousand, 1000, 80),
+}
 
 
 def main(argv: list[str]) -> int:
     parser = benchmark_parser(__doc__)
     parser.add_argument("--nodes", type=at_least(2), help="instead of the number that the case is named after")
+    parser.add_argument("--per-process", type=at_least(1), help="nodes that share a process, instead of the case's")
     parser.add_argument("--ordinary", action="store_true", help="with Unix sockets, and on all interfaces")
     options = parser.parse_args(argv)
     logging.getLogger("zmesh").setLevel(logging.ERROR)
     settings = {"listen": "tcp://*:0"} if options.ordinary else {"listen": "tcp://127.0.0.1:0", "unix_sockets": False}
     results = Results(() if options.nodes else GOALS, options)
-    for case, (measure, nodes) in CASES.items():
+    for case, (measure, nodes, per_process) in CASES.items():
         if results.wants(case):
-            count = options.nodes or nodes
-            contender = Contender(OURS, f"{count} nodes", partial(measure, count, settings))
+            count, sharing = options.nodes or nodes, options.per_process or per_process
+            contender = Contender(
+                OURS, f"{count} nodes, {sharing} a process", partial(measure, count, sharing, settings)
+            )
             run_interleaved(results, case, [contender], options.runs)
     return results.finish()
 

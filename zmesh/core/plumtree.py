@@ -10,7 +10,7 @@ node has.
 from __future__ import annotations
 
 import enum
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Any, Final
@@ -831,6 +831,7 @@ class Rings:
     def __init__(self, names: Iterable[str] = ()) -> None:
         self._rings: list[list[tuple[int, str]]] = [[] for _ in range(view.RINGS)]
         self._names: dict[str, None] = {}
+        self._unplaced: dict[str, None] = {}  # until the next walk, which a mesh without broadcasts never makes
         for name in names:
             self.add(name)
 
@@ -842,18 +843,22 @@ class Rings:
 
     def add(self, name: str) -> None:
         if name not in self._names:
-            self._names[name] = None
-            for ring, place in zip(self._rings, view.places(name), strict=True):
-                insort(ring, (place, name))
+            self._names[name] = self._unplaced[name] = None
 
     def discard(self, name: str) -> None:
-        if name in self._names:
+        if name in self._unplaced:
+            del self._names[name], self._unplaced[name]
+        elif name in self._names:
             del self._names[name]
             for ring, place in zip(self._rings, view.places(name), strict=True):
                 del ring[bisect_left(ring, (place, name))]
 
     def walks(self, name: str, steps: int) -> Iterator[Iterator[str]]:
         """The other members in both directions from a name's place on each ring, at most ``steps`` each."""
+        for number, ring in enumerate(self._rings) if self._unplaced else ():
+            ring.extend((view.places(other)[number], other) for other in self._unplaced)
+            ring.sort()
+        self._unplaced.clear()
         for ring, place in zip(self._rings, view.places(name), strict=True):
             at = bisect_left(ring, (place, name))
             is_there = at < len(ring) and ring[at][1] == name

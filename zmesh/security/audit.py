@@ -21,6 +21,7 @@ import os
 import pwd
 import re
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -513,6 +514,7 @@ def _read_entry(line: bytes, number: int, path: Path) -> AuditEntry:
 
 MAX_PENDING: Final = 10_000  # entries that wait for the disk, some 5 MB; further ones are only counted
 RETRY_S: Final = 1.0
+BURST_S: Final = 0.02  # entries that follow each other this closely wait so long for more: a new view has thousands
 
 
 class AuditLog:
@@ -525,6 +527,7 @@ class AuditLog:
         self._queue: SimpleQueue[AuditEntry | Callable[[LogEnd], None] | None] = SimpleQueue()
         self._pending: deque[AuditEntry] = deque()
         self._lost = 0
+        self._collected_at = 0.0
         self._trouble = ""
         self._end: LogEnd | None = None
         self._thread: threading.Thread | None = None
@@ -567,6 +570,9 @@ class AuditLog:
         """Take all items from the queue, and wait if there is nothing to write. Returns whether to stop."""
         try:
             item = self._queue.get(timeout=RETRY_S if self._pending else None)
+            if isinstance(item, AuditEntry) and time.monotonic() < self._collected_at + BURST_S:
+                time.sleep(BURST_S)
+            self._collected_at = time.monotonic()
             while True:
                 if item is None:
                     return True
