@@ -133,21 +133,24 @@ class EagerStarter:
             body, context = _TaskBody(), self._context.copy()
             body.send = body.begin
             task = loop.create_task(body, context=context)
-            self._spare = task, body, context
         else:
             task, body, context = spare
+        self._spare = None
         _enter_task(loop, task)
         try:
             body.yielded = context.run(coroutine.send, None)
         except StopIteration:
             if task.cancelling() or context != self._context:  # while no variable is set, that compares two pointers
-                # The coroutine cancelled its task, or set context variables. The next handler needs another spare task.
-                self._spare = None
-                task.cancel()
+                task.cancel()  # the coroutine cancelled it, or set variables: the next handler needs another one
+            else:
+                self._spare = task, body, context
             return None
+        except BaseException:
+            task.cancel()
+            raise
         finally:
             _leave_task(loop, task)
-        self._spare, body.coroutine = None, coroutine
+        body.coroutine = coroutine
         if body.handoff is not None and not body.handoff.done():
             body.handoff.set_result(None)
         return task

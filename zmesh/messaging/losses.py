@@ -144,17 +144,17 @@ class AwaitedOutcomes:
     """
 
     def __init__(self) -> None:
-        self._tells: dict[tuple[Origin | None, int], list[Tell]] = {}
+        self.tells: dict[tuple[Origin | None, int], list[Tell]] = {}  # hot paths test it directly
 
     def __len__(self) -> int:
-        return len(self._tells)
+        return len(self.tells)
 
     def __contains__(self, message: tuple[Origin, int]) -> bool:
-        return message in self._tells
+        return message in self.tells
 
     def add(self, origin: Origin, number: int, tell: Tell) -> None:
         """Call ``tell`` with the outcome once this message has been handled, or was lost."""
-        self._tells.setdefault((origin, number), []).append(tell)
+        self.tells.setdefault((origin, number), []).append(tell)
 
     def ended(self, message: ReceivedMessage) -> None:
         """Report that a message has been handled."""
@@ -168,14 +168,14 @@ class AwaitedOutcomes:
     def review(self, origin: Origin | None, numbers: range, is_open: Callable[[int], bool]) -> None:
         """Report those of these messages that have been handled. All have begun; ``is_open`` if one is not done yet."""
         there: Iterable[int] = numbers
-        if len(self._tells) < len(numbers):
-            there = [number for its_origin, number in self._tells if its_origin is origin and number in numbers]
+        if len(self.tells) < len(numbers):
+            there = [number for its_origin, number in self.tells if its_origin is origin and number in numbers]
         for number in there:
-            if (origin, number) in self._tells and not is_open(number):
+            if (origin, number) in self.tells and not is_open(number):
                 self._tell(origin, number, HANDLED, "")
 
     def _tell(self, origin: Origin | None, number: int, outcome: str, detail: str) -> None:
-        for tell in self._tells.pop((origin, number), ()):
+        for tell in self.tells.pop((origin, number), ()):
             tell(outcome, detail)
 
 

@@ -63,6 +63,10 @@ CREDIT: Final = Kind.CREDIT
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # between two PROGRESS records of a handler, even if its requester wants more
 DEFAULT_LIMIT: Final = 10_000  # messages; most mailboxes reach the limit of bytes first
 PARKED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while another window is on its way to them
+# Handlers that begin to wait in one turn of the loop. Those with short waits then end before the next ones begin. A
+# thousand at once would outlive the garbage collector's young generations, which doubles their cost.
+STARTS_IN_TURN: Final = 48
+START_S: Final = 20e-6  # about the time to start one
 LIST_ITERATOR: Final[type] = type(iter(list[None]()))  # it knows how many are left
 BLOCK, DROP_OLDEST, FAIL = Overflow.BLOCK, Overflow.DROP_OLDEST, Overflow.FAIL
 
@@ -106,6 +110,7 @@ class Mailbox:
         self._progress_at: float | None = None  # set by ``review``, and reset when a handler returns
         self._is_busy = False  # no more handlers may start
         self._is_shared = False
+        self._paused_at: float | None = None
         self._on_turn: Callable[[], None] | None = None
         self._is_start_due = False  # of the backlog, in the next turn of the loop
         self._current: Batch | None = None  # the batch whose handlers are being started
@@ -173,8 +178,8 @@ class Mailbox:
                 self.backlog.passed(batch, count)
         return 0 if batch.creditor is FREE else in_hand
 
-    def _start(self, batch: Batch) -> int:
-        """Start handlers for a batch. Returns how many of its messages still hold credit."""
+    def _start(self, batch: Batch, most: int = STARTS_IN_TURN) -> int:
+        """Start handlers for a batch, until ``most`` of them wait. Returns how many messages still hold credit."""
         in_hand, messages, count = 0, batch.messages, batch.left
         self._current, self._handlers.starting = batch, self
         begin = self._run if batch.answers_to is None else self._answer
@@ -185,18 +190,32 @@ class Mailbox:
         while (task := self._starter.step(begin(batch, work := RunningHandler(batch.answers_to)))) is not None:
             work.task = task
             in_hand += self._hold(batch, work)
-            if self._is_busy and not self.closed:
+            most -= 1
+            if (self._is_busy or (not most and self._pause())) and not self.closed:
                 self._current = None
                 batch.messages = messages  # the rest is not checked before its turn comes
                 self.backlog.put_back(batch)
-                if self._watched:
+                if self._watched.tells:
                     self._review(batch, count)
                 return in_hand + batch.left
         self._current = None
         batch.left = 0
-        if self._watched:
+        if self._watched.tells:
             self._review(batch, count)
         return in_hand
+
+    def _pause(self) -> bool:
+        """Leave the rest of a batch to the next turn of the loop, unless waiting could make this mailbox drop it."""
+        if self.drops:
+            return False
+        self._paused_at = self.clock()
+        self._start_soon()
+        return True
+
+    def _start_soon(self) -> None:
+        if not self._is_start_due:
+            self._is_start_due = True
+            self._starter.call_soon(self._start_backlog)
 
     def _hold(self, batch: Batch, work: RunningHandler) -> int:
         """Count the handler that has just begun to wait. Returns 1 if its message keeps its credit, else 0.
@@ -205,10 +224,15 @@ class Mailbox:
         there is room for in the ``ParkedBytes``. After that, an agent may hold some of the credit that is left, and
         must finish messages before it starts others.
         """
-        self._handlers.began(work)
+        if work.answers_to is None:
+            self._handlers.unlisted[work] = None
+        else:
+            self._handlers.began(work)
         self._waiting += 1
-        if (batch.is_of_link or self._is_shared) and self._in_hand.park(batch.creditor, batch.share):
+        if (batch.is_of_link or self._is_shared) and (room := self._in_hand.park(batch.creditor, batch.share)):
             work.is_lent = True
+            if room > batch.share and self._waiting < self._concurrency and not self._free_bytes:
+                return 0  # the usual case: the next handler may start
         elif batch.is_of_link:
             self._held_bytes += batch.share
             self._in_hand.hold(batch.creditor, batch.share)
@@ -219,8 +243,11 @@ class Mailbox:
 
     def _finished(self, batch: Batch, work: RunningHandler) -> None:
         """Release what a message has held whose handler had waited, and start the next waiting message."""
-        self._handlers.ended(work)
-        if self._watched:
+        if work.key is None:
+            del self._handlers.unlisted[work]
+        else:
+            self._handlers.ended(work, work.key)
+        if self._watched.tells:
             self._watched.ended(work.message)
         self._waiting -= 1
         self._progress_at = None
@@ -236,8 +263,7 @@ class Mailbox:
         if self._is_busy:
             self._is_busy = self._has_enough(batch)
         if self._batches.length and not self._is_start_due:
-            self._is_start_due = True
-            self._starter.call_soon(self._start_backlog)
+            self._start_soon()
         if self._on_turn is not None:
             self._tell_turn()
 
@@ -348,14 +374,16 @@ class Mailbox:
                 DEADLINE.reset(token)
 
     def _start_backlog(self) -> None:
-        self._is_start_due = False
-        while self.backlog and not self._is_busy and not self.closed and self._handler is not None:
+        turn_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
+        most = max(STARTS_IN_TURN, int(turn_s / START_S))  # so a loop with long turns gives handlers half of its time
+        self._is_start_due, self._paused_at = False, None
+        while self.backlog and not (self._is_busy or self._is_start_due or self.closed) and self._handler is not None:
             batch = self.backlog.take()
             before, in_hand = batch.left, 0
             if batch.deadline is not None and self.clock() > batch.deadline:
                 self._failures.expired(batch)
             else:
-                in_hand = self._start(batch)
+                in_hand = self._start(batch, most)
             self.backlog.return_credit(batch, before - in_hand)
             self.backlog.stop_counting(batch, before)  # only now: the rest is back, and the mailbox may still be full
 
@@ -496,7 +524,7 @@ class Mailbox:
                 self._readings.begin(message)
             elif batch.answers_to is not None:
                 self._unanswered.begin(message)
-            if self._watched:
+            if self._watched.tells:
                 self._watched.ended(message)
             return message
         return None
@@ -722,7 +750,7 @@ class Backlog:
         if self._overflow is not BLOCK:
             self._drop(batch)
         if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
-            batch.parked = self._parked_bytes.park(batch.creditor, batch.left * batch.share)
+            batch.parked = self._parked_bytes.park(batch.creditor, batch.left * batch.share) > 0
         return 0 if batch.parked else batch.left
 
     def put_back(self, batch: Batch) -> None:
@@ -867,14 +895,14 @@ class ParkedBytes:
         self.by_creditor: dict[Creditor, int] = {}
         self._held: dict[Creditor, int] = {}  # credit that messages use for which there was no room
 
-    def park(self, creditor: Creditor, size: int) -> bool:
-        """Count ``size`` more bytes, unless the limit is reached. The last message may exceed it."""
+    def park(self, creditor: Creditor, size: int) -> int:
+        """Count ``size`` more bytes, unless there is no room. Returns the room before. The last may exceed it."""
         parked = self.by_creditor.get(creditor, 0)
         if parked >= self._limit:
-            return False
+            return 0
         if size:
             self.by_creditor[creditor] = parked + size
-        return True
+        return self._limit - parked
 
     def hold(self, creditor: Creditor, size: int) -> None:
         """Add ``size`` bytes, which may be negative, to the credit that messages use because there is no room here."""
@@ -1076,6 +1104,7 @@ class RunningHandlers:
         self._mailboxes = mailboxes
         self.waiting: WaitingBatches[Batch] = WaitingBatches()  # for their handlers to begin, or to be read
         self.starting: Mailbox | None = None  # the last that has begun to call handlers
+        self.unlisted: dict[RunningHandler, None] = {}  # of plain messages, until somebody looks one up: few do
         self._running: dict[RunningHandler, None] = {}  # in order: a simulation repeats itself
         self._works: dict[tuple[Origin | None, int], RunningHandler] = {}  # a published message may have several more
         self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}  # their requesters want PROGRESS records
@@ -1096,19 +1125,27 @@ class RunningHandlers:
             self._earliest_deadline = message._deadline
             self.alarms.stir()
 
-    def ended(self, work: RunningHandler) -> None:
+    def _list_all(self) -> None:
+        for work in self.unlisted:
+            self.began(work)
+        self.unlisted.clear()
+
+    def ended(self, work: RunningHandler, key: tuple[Origin | None, int]) -> None:
         """Remove a handler that has returned."""
         self._running.pop(work, None)
-        self._works.pop(work.key, None)
+        self._works.pop(key, None)
         if self.watched:
-            self.watched.pop(work.key, None)
+            self.watched.pop(key, None)
 
     def find(self, origin: Origin | None, number: int) -> RunningHandler | None:
         """The handler that works on a message, if one has begun and waits."""
+        if self.unlisted:
+            self._list_all()
         return self._works.get((origin, number))
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
         """Those of these messages that wait in a mailbox, or whose handlers wait. Not for calls from a handler."""
+        self._list_all()
         works = self._works
         found = {number for number in numbers if (origin, number) in works} if works else set()
         for _, waiting in self.waiting.among(origin, numbers):
@@ -1129,6 +1166,7 @@ class RunningHandlers:
 
     async def close(self, sparing: asyncio.Task[Any] | None) -> None:
         """Cancel all handlers except that of the task ``sparing``. A second call does not wait for them again."""
+        self._list_all()
         tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
         self._running = {work: None for work in self._running if work.task is sparing}
         await self.starter.close(sparing, tasks)
@@ -1254,7 +1292,7 @@ class RunningHandler(msgspec.Struct, eq=False):
     answers_to: Outbox | None  # None unless it is a request
     message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can wait
     task: asyncio.Task[Any] | None = None  # None until it waits
-    key: tuple[Origin | None, int] = (None, 0)  # of the message
+    key: tuple[Origin | None, int] | None = None  # of the message, once it is listed
     is_lent: bool = False  # its credit was returned early
     is_given_up: bool = False  # the request was given up, and the task cancelled
     reason: str = ""  # the reason that the requester gets if it comes back
