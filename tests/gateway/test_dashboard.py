@@ -16,6 +16,7 @@ import pytest
 
 from perf._servers import ServerMissing, free_port, installed_prometheus
 from tests.gateway.gateways import new_token
+from tests.gateway.office import double
 from tests.integration.meshes import PATIENCE_S, Mesh, agents, in_loop
 from zmesh import Agent
 from zmesh.gateway.server import ServerSettings, serving
@@ -109,6 +110,8 @@ async def test_every_query_of_the_dashboard_finds_something(tmp_path: Path) -> N
         seven, nine = await agents(a, b, answer, answer)
         await a.state.strong("key").put(b"so that somebody leads")
         await (await seven.send(9, b"kept", durable=True)).handled(PATIENCE_S)
+        await a.serve(double)
+        await (await a.remote(double).spawn(1)).result(PATIENCE_S)
         authority = Keystore(tmp_path / "home", a.config.mesh_name).authority().web_authority()
         (tmp_path / "mesh.pem").write_bytes(authority.certificate())
         async with (

@@ -10,16 +10,14 @@ function that it may ask like its own.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Mapping
-from typing import TYPE_CHECKING, Final, cast
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
 
 from zmesh.errors import NotJoined, UnknownFunction, UnknownJob, UsageError
 from zmesh.gateway.functions import ASK, unknown_function
 from zmesh.gateway.rights import Rights
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from zmesh import Job, JobCounts, JobState, JobStatus, JobStep
 
 OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
@@ -134,7 +132,7 @@ class OutsiderJobs:
 class OutsiderJob:
     """A job that a caller has found or started. Each method checks the caller's rights again."""
 
-    def __init__(self, jobs: OutsiderJobs, job: Job, found: JobStatus) -> None:
+    def __init__(self, jobs: OutsiderJobs, job: Job[object], found: JobStatus) -> None:
         self._jobs, self._job = jobs, job
         self.function, self.id, self.is_new = job.function, job.id, job.is_new
         self.found = found  # its status when it was found or started
@@ -146,7 +144,7 @@ class OutsiderJob:
 
     async def watch(self) -> AsyncGenerator[JobStatus]:
         """Yield the status, and then each change, until the job has ended."""
-        async with contextlib.aclosing(cast("AsyncGenerator[JobStatus]", self._job.watch())) as changes:
+        async with contextlib.aclosing(self._job.watch()) as changes:
             async for status in changes:
                 self._jobs.check(status)
                 yield status
@@ -176,6 +174,6 @@ class OutsiderJob:
     async def retry(self) -> None:
         await self._used().retry()
 
-    def _used(self) -> Job:
+    def _used(self) -> Job[object]:
         self._jobs.check(self.found, is_use=True)
         return self._job
