@@ -167,7 +167,7 @@ class Mailbox:
             self._alarms.stir()
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
-        if self._handler is None or self._batches.length or self._is_busy:
+        if self._handler is None or self._batches.length > 0 or self._is_busy:
             in_hand = self.backlog.put(batch)
             self._wake_reader()
         else:
