@@ -48,10 +48,10 @@ class Host:
         self.heard = {number: asyncio.Event() for number in numbers}
 
     async def start(self, number: int) -> None:
-        def answer(message: zmesh.ReceivedMessage) -> bytes:
+        def answer(message: zmesh.AgentMessage) -> bytes:
             if message.payload == HEARD:
                 self.heard[number].set()
-            return bytes(message.payload)
+            return message.payload
 
         network = self.networks[number] = zmesh.AgentNetwork(self.configs[number])
         await network.join_network()

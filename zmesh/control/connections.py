@@ -581,9 +581,9 @@ class PeerRoutes:
             self._rivals.discard(key)
             self.forget(key)
 
-    def review(self) -> None:
-        """Close idle connections."""
-        before = self._clock() - IDLE_S
+    def review(self, slowness: float = 1.0) -> None:
+        """Close idle connections. ``slowness``: see ``slowness_of``."""
+        before = self._clock() - IDLE_S * slowness
         for key in [key for key, at in self._sent_at.items() if at < before]:
             del self._sent_at[key]
             self.open_links.close(key)

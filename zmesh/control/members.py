@@ -300,7 +300,7 @@ class Members:
 
     def _waits_in_crowd(self, sender: str, message: MembershipMessage) -> bool:
         alive = message.alive if isinstance(message, Hello | ViewRequest) else None
-        if isinstance(message, Hello | ViewRequest) and alive and self.machine.is_alone(alive, message.digest):
+        if isinstance(message, Hello | ViewRequest) and alive and self._asks_to_join(alive, message):
             is_held = alive.node_id == sender and self._crowd.holds(self._clock(), sender, message)
             if is_held:
                 self._do(self.machine.expect(self._clock(), alive))
@@ -308,6 +308,11 @@ class Members:
         if alive is not None or isinstance(message, Proposal):  # it has a view, or says goodbye
             self._crowd.forget(sender)
         return False
+
+    def _asks_to_join(self, alive: Alive, message: Hello | ViewRequest) -> bool:
+        if isinstance(message, Hello):
+            return message.size == 0 and self.machine.state.is_news(alive)
+        return self.machine.is_alone(alive, message.digest)
 
     def connection_closed(self, descriptor: int) -> None:
         """Handle the end of an incoming control connection. Our own connection to that node may still be up."""
@@ -365,7 +370,7 @@ class Members:
                 self.has_news = True
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
-        self._routes.review()
+        self._routes.review(self.machine.state.settings.slowness)
         for node_id in self._incidents.sources(IncidentKind.ONE_SIDED):
             if node_id not in view.members and self.heard_ms.get(node_id, 0) < now_ms() - GONE_MS:
                 self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)

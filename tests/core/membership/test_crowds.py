@@ -340,6 +340,13 @@ def lone(name: str) -> Membership:
     return machine
 
 
+def test_a_newcomer_that_has_changed_while_it_waits_makes_no_view_of_its_own() -> None:
+    member, newcomer = late_machine(), lone("joiner")
+    newcomer.restate(0.05, record=b"with an agent")
+    (pull,) = sent(newcomer.receive(0.1, "n0", Hello(member.own, member.view.digest, len(member.view))))
+    assert targets(member.receive(0.1, "joiner", pull), ViewUpdate) == []
+
+
 def test_who_is_in_no_view_and_pulls_is_let_in_by_the_stewards() -> None:
     """It was told of a view by a member that met it; it must not make a view of its own out of that."""
     member, newcomer = late_machine(), lone("joiner")

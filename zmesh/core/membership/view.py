@@ -723,7 +723,9 @@ class ViewExchange:
             return
         self._pulled, self._pulled_at = digest, state.now
         is_member = sender in state.view.members
-        state.send(sender, ViewRequest(state.view.digest, None if is_member else state.own))
+        # A node that is alone has not put its latest statement into its view, and must still be recognised as alone.
+        own_digest = state.own.token if is_alone and not is_member else state.view.digest
+        state.send(sender, ViewRequest(own_digest, None if is_member else state.own))
 
     def answer(self, pull: ViewRequest) -> ViewUpdate | None:
         """The update that the sender of the request needs, if any."""
