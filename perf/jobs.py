@@ -1,0 +1,37 @@
+"""What jobs cost, and how they compare with DBOS and Celery. Run: ``python perf/jobs.py``.
+
+- ``rate``: jobs a second that one process spawns, one worker ends, and the spawner reads the results of.
+- ``start``: one job at a time, from the call that spawns it to the first line of its function.
+- ``step/1``, ``step/3``: the processor time of a step in all processes, with 50 jobs at once and so many voters.
+- ``killed/worker``, ``killed/leader``: from ``kill -9`` of a job's worker until another one runs it.
+- ``crowd``: the processor time of a job among 100,000 queued and 10,000 waiting ones, to that among 1,000.
+
+The rivals are fetched into ``build/rivals``, and DBOS needs PostgreSQL's programs. ``--rival none`` leaves them out.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import _jobs_rivals
+from _harness import Channel, Job, Role, play_role, run_script
+
+
+def play_ours(channel: Channel, job: Job) -> None:
+    """A side of zmesh. The other systems' sides do not import it."""
+    import _jobs_ours
+
+    _jobs_ours.ROLES[job.role](channel, job)
+
+
+def main(argv: list[str]) -> int:
+    """Play a side, or do what the command line says."""
+    if play_role(argv, defaultdict[str, Role](lambda: play_ours, _jobs_rivals.ROLES)):
+        return 0
+    from _jobs_run import run
+
+    return run(argv)
+
+
+if __name__ == "__main__":
+    run_script(main)
