@@ -67,7 +67,7 @@ async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
     async def publish(number: int) -> float:
         HEAD.pack_into(picture, 0, number, began := time.monotonic())
-        await agent.publish(GROUP, memoryview(picture))
+        await agent.publish(GROUP, bytes(picture))
         return time.monotonic() - began
 
     go = asyncio.ensure_future(channel.wait_async())
