@@ -701,7 +701,7 @@ class Node:
         await self.durable.hand_over(drain_s)
         self.durable.stop_delivering()
         await self.plane.mailboxes.stop_handlers(leaving)  # their last writes still reach other nodes
-        self.messenger.groups.trees.leave()
+        await self.messenger.groups.leave_mesh(drain_s)
         if self._shared is not None:
             await self._shared.leave()
         self.policy.leave()

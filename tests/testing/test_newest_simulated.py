@@ -140,6 +140,20 @@ async def test_the_last_picture_of_a_killed_camera_is_still_handed_over(mesh):
 
 
 @directed
+async def test_a_camera_that_leaves_delivers_its_last_pictures_first(mesh):
+    a, b, camera = await studio(mesh)
+    late, member = await b.agent(), await b.agent()
+    await b.call(late.join_group, "camera", newest=True)
+    await b.call(member.join_group, "large")
+    await a.call(film, mesh, camera, 3)
+    await a.call(camera.publish, "large", bytes(9 << 20))
+    await a.leave()
+    await asyncio.sleep(1)
+    assert HEAD.unpack_from((await b.call(anext, late)).payload)[0] == 2
+    assert len((await b.call(anext, member)).payload) == 9 << 20
+
+
+@directed
 async def test_a_burst_leaves_the_last_message_of_each_key_and_priority(mesh):
     a, b, camera = await studio(mesh)
     got = []

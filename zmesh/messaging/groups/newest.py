@@ -135,6 +135,7 @@ class NewestSubscribers:
         self._index: PatternIndex[tuple[str, bytes]] = PatternIndex()
         self._matching: dict[str, list[list[Lane]]] = {}  # a cache, by group
         self._due: dict[Lane, None] = {}
+        self._is_leaving = False
         parcels.register(WantNewest, self._wanted)
         links.on_renewed.append(self._allow_all)
 
@@ -163,6 +164,9 @@ class NewestSubscribers:
 
     def topics_of(self, node_id: str) -> list[bytes]:
         return [topic for its_node, topic in self.lanes if its_node == node_id]
+
+    def is_watched(self, group: str | None) -> bool:
+        return group is not None and bool(self._lanes_of(group))
 
     def nodes_of(self, group: str) -> list[str]:
         return [lanes[0].node_id for lanes in self._lanes_of(group)]
@@ -255,6 +259,7 @@ class NewestSubscribers:
         runtime, copies = self._runtime, dict[bytes, None]()
         for lane in sorted(due, key=lambda lane: -lane.priority):
             messages, covered = lane.take_round()
+            lane.is_wanted |= self._is_leaving
             round_ = NewestRound(lane.topic, lane.priority, runtime.incarnation, runtime.wall_ms(), messages, covered)
             if messages and len(messages[0].payload) > INLINE_BYTES and lane.node_id != runtime.node_id:
                 lane.is_sending = True
@@ -278,6 +283,16 @@ class NewestSubscribers:
         finally:
             lane.is_sending = False
         self._send_soon(lane)
+
+    def send_all(self) -> None:
+        """Send what waits without being asked, because this node leaves."""
+        self._is_leaving = True
+        for node_id, topic in self.lanes:
+            self.subscribe(node_id, topic)
+
+    def busy_nodes(self) -> list[str]:
+        """The nodes for which a round waits to be sent."""
+        return [lane.node_id for lanes in self.lanes.values() for lane in lanes if lane.is_sending or lane in self._due]
 
     def close(self) -> None:
         for node_id, topic in list(self.lanes):

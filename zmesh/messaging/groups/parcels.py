@@ -130,6 +130,9 @@ class LargeMessages:
             if not sizes:
                 del self._on_way[node_id, topic]
 
+    def busy_nodes(self) -> list[str]:
+        return [node_id for node_id, _ in self._on_way]
+
     def progressing(self) -> list[tuple[str, bytes]]:
         """The nodes and topics whose large messages have moved on since the last call: they are slow, not stopped."""
         before, links = self._acked, self._links.by_node

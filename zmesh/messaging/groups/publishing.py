@@ -204,6 +204,16 @@ class Groups:
     def start(self) -> None:
         self.publisher.start()
 
+    async def leave_mesh(self, timeout_s: float) -> None:
+        """Hand the links what only they can deliver: large messages, and the last ones for viewers."""
+        self.trees.leave()
+        for topic in self._published.values():
+            topic.flush()
+        self._newest.send_all()
+        until = self._runtime.clock() + timeout_s
+        while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # once, and briefly
+            await asyncio.sleep(PAUSE_S)
+
     def close(self, error: NetworkError) -> None:
         """Stop. Tasks that wait for a receipt get ``error``."""
         self.subscriptions.close()
@@ -225,7 +235,7 @@ class Groups:
             or (self.publisher.awaited or not self._has_begun if group is None else self._queues.are_there(group))
         ):
             return None
-        if self._newest.lanes and self._runtime.clock() >= self._pause_at:
+        if self._newest.lanes and self._runtime.clock() >= self._pause_at and self._newest.is_watched(group):
             return None
         return topic.append_plain(from_agent, payload)
 
@@ -262,7 +272,7 @@ class Groups:
             topic.end_plain()
             if queued := await self._queues.publish(from_agent, group, payload, key, priority):
                 receipt = Receipt(QueuedDelivery(topic, queued), number)
-        if self._newest.lanes or len(payload) > ATTACHMENT_BYTES:
+        if (self._newest.lanes and self._newest.is_watched(group)) or len(payload) > ATTACHMENT_BYTES:
             await self._pause()
         return receipt
 
@@ -335,7 +345,7 @@ class Groups:
         data = self._runtime.sealer.seal(payload, readers, purpose)
         checked_payload(data, max(most_bytes, LAST_CHUNK_BYTES), "with its seal, max_message_bytes")
         receipt = Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority))
-        if self._newest.lanes or len(data) > ATTACHMENT_BYTES:
+        if self._newest.is_watched(group) or len(data) > ATTACHMENT_BYTES:
             await self._pause()
         return receipt
 
@@ -750,6 +760,12 @@ class Publisher:
                 topic = PublishedTopic(name, self._parts, self._past.pop(name, self._other_past))
             self._topics[name] = topic
         return topic
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a parcel waits for the link to a node that can be reached."""
+        nodes = [one for one in self._large.busy_nodes() + self.newest.busy_nodes() if one not in self._away]
+        return any((link := self._links.get(node_id)) is None or not link.is_seeking for node_id in nodes)
 
     @property
     def is_crowded(self) -> bool:

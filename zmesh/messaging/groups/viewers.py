@@ -135,6 +135,9 @@ class Viewer:
             key = source.node_id, source.incarnation, source.priority, subject
             if message.number <= self._seen.get(key, 0):
                 continue
+            if not self._may_publish(source, message):
+                self._lose(source, message, LossCause.REFUSED, "its agent may not publish there")
+                continue
             self._seen[key] = message.number
             if len(self._seen) > 2 * MAX_SUBJECTS:
                 self._seen.popitem(last=False)
@@ -143,6 +146,10 @@ class Viewer:
                 self._lose(source, lost, cause, detail_of(cause, f"agent {self.agent_id}"))
             stock.newest_at[subject] = newest_at
         self.wake()
+
+    def _may_publish(self, source: Source, message: NewestMessage) -> bool | None:
+        is_own = source.node_id == self._runtime.node_id
+        return is_own or self._runtime.access.may_publish(source.node_id, message.group, message.from_agent)
 
     def confirm(self, source: Source, subjects: Iterable[Subject], now: float) -> None:
         """Note that the publisher has no newer messages of these subjects."""
@@ -235,7 +242,7 @@ class Viewer:
         if source.topic == b"" and not any(matches(group_of(topic) or "", group) for topic in self.topics):
             return  # the agent has left the group
         access = runtime.access
-        if not access.may_publish(node_id, group, message.from_agent) and node_id != runtime.node_id:
+        if self._may_publish(source, message) is False:  # by a new policy. None: the publisher has gone
             self._lose(source, message, LossCause.REFUSED, "its agent may not publish there")
             return
         if not access.may_here(Act.SUBSCRIBE, group):
