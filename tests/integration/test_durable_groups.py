@@ -176,7 +176,7 @@ async def test_a_policy_lets_members_hear_what_nobody_may_send_them(home: Path) 
             await (await publisher.send(9, b"1", durable=True)).handled(PATIENCE_S)
         with pytest.raises(zmesh.Refused, match="publish"):
             await publisher.publish("news", b"2", durable=True)
-        to_another = node_of(a).durable.publish(7, GROUP, Copy(10), b"3", is_sealed=False)  # as if it were a member
+        to_another = node_of(a).durable.publish(7, GROUP, Copy(10), b"3", is_sealed=False, priority=1)  # as to a member
         with pytest.raises(zmesh.MessageFailed):
             await (await to_another).handled(PATIENCE_S)
     assert heard == [(9, b"0")]
