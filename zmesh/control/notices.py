@@ -10,7 +10,7 @@ from msgspec import Struct
 from zmesh.core.membership.messages import Alive, MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import ProtocolViolation
 from zmesh.interfaces import ControlAddress, PeerNotice
-from zmesh.wire.control import decode_record
+from zmesh.wire.control import known_record
 
 ENDS: Final = (MemberEventKind.DIED, MemberEventKind.LEFT)
 
@@ -80,7 +80,7 @@ class MemberNotices:
         member = self._members.get(alive.node_id)
         if member is None:
             return
-        record = decode_record(data)
+        record = known_record(data)
         stated = (alive.node_id, alive.incarnation, alive.certificate)
         if (record.node_id, record.incarnation, record.certificate) != stated:
             raise ProtocolViolation("forged_record", f"it is of {record.node_id}, or of another start of it")

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import Final, Unpack
+from typing import ClassVar, Final, Unpack
 
 import zmq
 
@@ -37,7 +37,7 @@ from zmesh.security.certificates import check_signature
 from zmesh.security.rulings import Rulings
 from zmesh.statistics import ControlStatistics
 from zmesh.transport.zeromq import BoundSockets
-from zmesh.wire.control import remembered_alive
+from zmesh.wire.control import remembered_alive, remembered_record
 
 logger = logging.getLogger("zmesh.control")
 
@@ -346,6 +346,8 @@ EARLY_SHARE: Final = 0.11  # of a pulse: so much earlier or later it is done wit
 class ControlLoop:
     """Owns the control thread's sockets. Only ``call`` and the counters may be used from other threads."""
 
+    _process_tidy_at: ClassVar[float] = 0.0  # the nodes of a process share the caches and the heap
+
     def __init__(
         self,
         *,
@@ -566,9 +568,13 @@ class ControlLoop:
 
     def _tidy(self) -> None:
         """Statements come from several nodes within seconds. The caches would keep those of all changes ever since."""
-        remembered_alive.cache_clear()
-        check_signature.cache_clear()
-        self._tidy_at = time.monotonic() + return_freed_memory()
+        if (now := time.monotonic()) >= ControlLoop._process_tidy_at:
+            ControlLoop._process_tidy_at = now + RETURN_S  # at once, as the next lines let other threads run
+            remembered_alive.cache_clear()
+            remembered_record.cache_clear()
+            check_signature.cache_clear()
+            ControlLoop._process_tidy_at = now + return_freed_memory()
+        self._tidy_at = ControlLoop._process_tidy_at
 
     def _close(self) -> None:
         self.links.close_all(flush=self._says_goodbye)

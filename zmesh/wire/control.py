@@ -132,6 +132,12 @@ _received = (_ViewUpdate if kind is ViewUpdate else kind for kind in get_args(Me
 _membership = _FrameCodec[Any](CONTROL_VERSION, MAX_MEMBERSHIP_BYTES, functools.reduce(operator.or_, _received))
 _decode_alive = msgspec.msgpack.Decoder(Alive).decode
 remembered_alive = lru_cache(maxsize=MAX_REMEMBERED)(_decode_alive)
+remembered_record = lru_cache(maxsize=MAX_REMEMBERED)(decode_record)
+
+
+def known_record(data: bytes) -> NodeRecord:
+    """As ``decode_record``. The nodes of a process share the result, which must not be changed."""
+    return remembered_record(data) if len(data) <= MAX_REMEMBERED_BYTES else decode_record(data)
 
 
 def encode_membership(message: MembershipMessage) -> bytes:
