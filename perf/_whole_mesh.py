@@ -14,7 +14,7 @@ import signal
 import sys
 import time
 import traceback
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
@@ -128,9 +128,9 @@ class WholeMesh:
         os.waitpid(pid, 0)
         self.pipes.pop(pid).close()
 
-    def cpu_ms(self) -> Counter[str]:
+    def cpu_ms(self) -> dict[str, float]:
         """The processor time so far, of the event loops, of libzmq's threads, and of all threads."""
-        used: Counter[str] = Counter()
+        used: dict[str, float] = defaultdict(float)
         for pid in self.pipes:
             used["all"] += time.clock_gettime_ns(~pid << 3 | 2) / 1e6  # the clock of clock_getcpuclockid(3)
             for thread in Path(f"/proc/{pid}/task").iterdir():

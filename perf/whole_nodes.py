@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
@@ -99,7 +98,7 @@ def _timed(mesh: WholeMesh, order: Callable[..., Any], *arguments: object) -> fl
     return took_s
 
 
-def _used_since(mesh: WholeMesh, before: Counter[str]) -> dict[str, float]:
+def _used_since(mesh: WholeMesh, before: Mapping[str, float]) -> dict[str, float]:
     return {name: (used_ms - before[name]) / mesh.nodes for name, used_ms in mesh.cpu_ms().items()}
 
 

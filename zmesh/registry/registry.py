@@ -424,6 +424,7 @@ class Registry:
         self._connection_to = connection_to
         self._shared_id = shared_id
         self._nodes: dict[str, ListedNode] = {}
+        self._up: list[NodeRecord] | None = None  # the result of ``records_up``, until a node changes
         self._own: ListedNode | None = None
         self._directory = AgentIndex()
         self._events: EventStream[RegistryEvent] = EventStream()
@@ -580,7 +581,13 @@ class Registry:
 
     def records_up(self) -> list[NodeRecord]:
         """The records of all nodes that are up, this one included."""
-        return [node.record for node in self._nodes.values() if node.liveness is NodeStatus.ACTIVE]
+        if self._up is None:
+            self._up = [node.record for node in self._nodes.values() if node.liveness is NodeStatus.ACTIVE]
+        return list(self._up)
+
+    def _count(self) -> int:
+        """How many nodes are listed."""
+        return len(self._nodes)
 
     def _records_here(self) -> list[NodeRecord]:
         """As ``records_up``, with suspected nodes: a report on the whole mesh must not leave those out."""
@@ -719,12 +726,14 @@ class Registry:
     def _add_self(self, record: NodeRecord, host: str, fingerprint: str) -> None:
         """Add this node itself."""
         node = self._own = self._nodes[record.node_id] = ListedNode(record, host, fingerprint, is_self=True)
+        self._up = None
         self._emit(self._event(node, RegistryEventKind.NODE_JOINED))
 
     def _update_self(self, record: NodeRecord) -> None:
         """Update this node's own record."""
         node = self._nodes[record.node_id]
         old, node.record = node.record, replace(record, agents=())
+        self._up = None
         if replace(node.record, version=old.version, publishes=old.publishes) != old:  # these two are not listed
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
         self._replace_agents(node, record.agents, has_moved=old.data_port != record.data_port)
@@ -746,6 +755,7 @@ class Registry:
         has_moved = node.record.data_port != record.data_port
         has_restarted = node.record.incarnation != record.incarnation
         node.record = replace(record, agents=())  # each agent has an event of its own, below
+        self._up = None
         node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
         if event.kind is MemberEventKind.LEFT:
             self.forget_agents(record.node_id)
@@ -784,7 +794,7 @@ class Registry:
     def forget(self, node_id: str) -> None:
         """Remove a node that has been gone for a long time."""
         self.forget_agents(node_id)
-        node = self._nodes.pop(node_id, None)
+        node, self._up = self._nodes.pop(node_id, None), None
         if node is not None:
             self._emit(self._event(node, RegistryEventKind.NODE_FORGOTTEN))
 

@@ -623,7 +623,10 @@ class TlsConnection:
     @property
     def is_accepted(self) -> bool:
         """Whether the peer's machine has accepted the connection, so that no firewall is in the way."""
-        return self._stream is not None
+        try:
+            return self._stream is not None or bool(self._socket.getpeername())  # a busy loop may not have noticed yet
+        except OSError:
+            return False
 
     async def _connect(self, proof: DiallerProof, address: tuple[str, int]) -> None:
         """Connect, and do the handshake.

@@ -61,6 +61,7 @@ from zmesh.wire.strong import (
 logger = logging.getLogger("zmesh.strong")
 
 REVIEW_S: Final = 0.25  # between two reviews of the group, and so the longest delay before an expired lease ends
+IDLE_REVIEW_S: Final = 0.01  # the same for each node of the mesh, on a node without a part in the store
 FOUNDING: Final = 0  # the ticket of a request to create the store
 SEEK_S: Final = 0.5  # between two requests to create the store
 HAND_OVER_S: Final = 0.5  # how long a leaving leader waits for another member to take over
@@ -438,11 +439,13 @@ class StrongService:
     def handle_timeout(self, now: float) -> float:
         """Returns when to call this again."""
         has_requests = self._requests.handle_timeout(now)
-        if now >= self._review_at:
+        is_idle = not (has_requests or self._is_used or self.member is not None or self._seat.has_file)
+        later_s = max(0.0, IDLE_REVIEW_S * self._registry._count() - REVIEW_S) if is_idle else 0.0
+        if now >= self._review_at + later_s:
             self._review_at = now + REVIEW_S
             if not self._review(now) and not has_requests:
                 return inf
-        return now if has_requests else self._review_at
+        return now if has_requests else self._review_at + later_s
 
     def _review(self, now: float) -> bool:
         """Returns whether the next review is needed even if nothing happens until then."""
