@@ -38,6 +38,7 @@ class Case:
         self.dialled: list[list[tuple[str, int]]] = []
         self.reports: list[Incident] = []
         self.looks: list[bool] = []
+        self.news = asyncio.Event()
         self.peer_cache = PeerCache(
             self.credentials,
             self.registry,
@@ -47,7 +48,7 @@ class Case:
             incidents=IncidentLog(self.reports.append),
             awaited=set,
             has_bootstrap=has_bootstrap,
-            news=self.registry._changed,
+            news=self.news,
         )
 
     def _dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
@@ -57,6 +58,7 @@ class Case:
     def joined(self, *names: str) -> None:
         for name in names:
             _tell(self.registry, name, MemberEventKind.JOINED, f"10.0.1.{name[1:]}")
+        self.news.set()
 
     def lines(self) -> list[str]:
         return self.file.read_text().splitlines() if self.file.exists() else []

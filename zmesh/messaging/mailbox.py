@@ -439,8 +439,8 @@ class Mailbox:
     def cancel(self, outbox: Outbox, numbers: dict[int, None]) -> None:
         """Mark requests that were given up. Those that wait here are dropped when their turn comes."""
         among = self._handlers.waiting.among
-        found = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
-        for batch in found:
+        batches = {batch: None for number in numbers for batch, _ in among(outbox.origin, range(number, number + 1))}
+        for batch in batches:
             if batch.answers_to is outbox and batch.agent_id == self.agent_id:
                 self.failures.given_up(batch.deadline, batch.cancel(numbers))
         for message in self._unanswered.cancel(outbox, numbers):
