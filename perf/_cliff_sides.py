@@ -237,6 +237,12 @@ async def _publish(sender: Sender, count: int, groups: list[str]) -> None:
         await agent.publish(group, PAYLOAD)
 
 
+async def _publish_rounds(sender: Sender, count: int) -> None:
+    for done in range(0, count, len(GROUP_NAMES)):
+        await _publish(sender, min(count - done, len(GROUP_NAMES)), GROUP_NAMES)
+        await asyncio.sleep(0)
+
+
 async def _read_stream(sender: Sender, count: int, to: int) -> None:
     async for _ in sender.agent.stream(to, b"%d" % count):
         pass
@@ -292,6 +298,7 @@ class Use:
     tasks: int = 1  # that share the work
     is_in_handler: bool = False  # the work inherits a deadline that is shorter than its own
     is_local: bool = False  # nothing reaches the other side
+    first_count: int = 100  # messages of the burst that warms up, and shows how many the next one needs
 
 
 def _in_setups(work: Work, goals: dict[str, float]) -> list[Use]:
@@ -328,7 +335,10 @@ def _sends() -> list[Use]:
         Use("stream items, one in each turn", partial(items, to=TRICKLE)),
         Use("stream items of 100 streams", partial(items, to=TRICKLE), tasks=100),
         Use("to a group", news),
-        Use("to 1,000 group names in turn", partial(_publish, groups=GROUP_NAMES), 10),
+        Use(
+            "to 1,000 group names in turn", partial(_publish, groups=GROUP_NAMES), 10, first_count=2 * len(GROUP_NAMES)
+        ),
+        Use("to 1,000 group names, once in each turn of the loop", _publish_rounds, first_count=2 * len(GROUP_NAMES)),
         Use("to a queue", jobs, 12),
         Use("to 8 members of a queue", partial(_publish, groups=["chores"])),
         Use("to a queue beside 1,000 idle agents", jobs, 12, CROWDED),

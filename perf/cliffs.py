@@ -33,7 +33,6 @@ from _harness import (
 )
 
 BURST_US = 100_000  # of processor time
-FIRST_COUNT = 100  # messages of the burst that shows how many the next one needs
 GOALS = [
     Goal(case, "times_by_id", "", at_most=use.at_most, ours=f"{use.name}; ")
     for case, uses in TABLES.items()
@@ -59,8 +58,8 @@ class Pair:
     def measure(self, case: str, use: Use) -> dict[str, float]:
         """The processor time of each end for one message."""
         if (case, use.name) not in self._counts:
-            count = FIRST_COUNT
-            for _ in range(2):  # these warm up too
+            count = use.first_count
+            for _ in range(3):  # these warm up too
                 count = max(2, int(BURST_US * self._scale / sum(self._burst(case, use, count).values())))
             self._counts[case, use.name] = count
         return self._burst(case, use, self._counts[case, use.name])
