@@ -119,11 +119,25 @@ def write(value: object, as_json: bool = False) -> bytes:
 
 
 def write_in_order(value: object) -> bytes:
-    """``write``, with the same bytes for equal sets and dicts. Raises ``Mismatch``."""
+    """Bytes that are the same for equal values in any process, whatever the order of their sets and dicts.
+
+    Raises ``Mismatch``.
+    """
     try:
         return _write_in_order(value)
-    except UNWRITABLE:  # dicts whose keys are no texts keep their own order
-        return write(value)
+    except UNWRITABLE:  # msgspec sorts only texts as keys, and only members that can be compared
+        written = write(value)
+    if isinstance(value, Mapping):
+        return write(sorted(map(write_in_order, value.items())))
+    if isinstance(value, set | frozenset):
+        return write(sorted(map(write_in_order, value)))
+    if isinstance(value, list | tuple | deque):
+        return write(list(map(write_in_order, value)))
+    if isinstance(value, msgspec.Struct):
+        return write_in_order(msgspec.structs.asdict(value))
+    if dataclasses.is_dataclass(value):
+        return write_in_order({field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
+    return write_in_order(_fields_of(value, as_json=False)) if _is_model(type(value)) else written
 
 
 def as_json(payload: bytes, *, is_json: bool) -> bytes:

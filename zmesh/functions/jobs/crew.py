@@ -10,7 +10,7 @@ from typing import Final
 
 from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.ledger import Ledger
-from zmesh.functions.jobs.run import Bench
+from zmesh.functions.jobs.run import STEP_S, Bench
 from zmesh.functions.jobs.worker import Worker
 from zmesh.functions.parts import NodeParts
 from zmesh.functions.serving import THREADS, Server
@@ -20,7 +20,6 @@ from zmesh.messaging.requests import without_deadline
 from zmesh.process.tasks import Tasks
 
 logger = logging.getLogger("zmesh.jobs")
-STEP_S: Final = 3.0  # for running steps to be recorded, before a job that is handed over is cancelled
 CANCELLED_S: Final = 1.0  # for cancelled jobs to clean up, before their node leaves
 CANCELLED_WAITS: Final = 10  # parts of that time: cancelling thousands of jobs takes a few long turns of the loop
 

@@ -43,6 +43,7 @@ NOTED_BYTES: Final = 256 * KIB  # the status tells the size of the steps to with
 MAX_TEXT_CHARS: Final = 4096  # of a question, a report of progress or an error
 MAX_RECORD_BYTES: Final = 160 * KIB  # of a status without its schema
 NAME_CHARS: Final = 100  # of a step, on the time line
+STEP_S: Final = 3.0  # for running steps to be recorded, when their job is handed over or has raised
 NOTE_S: Final = 0.2  # between two writes of progress
 CLOCK_S: Final = 60.0  # between two looks of a sleeper at the wall clock: timers stand still in a suspended laptop
 T = TypeVar("T")
@@ -53,16 +54,30 @@ _read_step: Final = msgspec.msgpack.Decoder(StepRecord).decode
 class Scope:
     """The function of a job, or one of its steps. Each counts for itself, since a replay leaves steps out whole."""
 
-    __slots__ = ("blocked", "key", "run", "seen")
+    __slots__ = ("blocked", "failed", "key", "run", "seen")
 
     def __init__(self, run: Run, key: str) -> None:
         self.run, self.key = run, key
         self.seen: dict[bytes, int] = {}
+        self.failed: dict[bytes, list[tuple[str, int]]] = {}  # keys of steps that have raised, and their tries
         self.blocked = 0  # the steps and waits that are open in it
 
     def next_key(self, identity: bytes) -> str:
         """A name for this occurrence of something, which is the same at each start of the job."""
-        digest = hashlib.blake2b(identity, digest_size=16, key=self.key.encode()[-64:]).digest()
+        return self._count(self._digest(identity))
+
+    def next_try(self, identity: bytes) -> tuple[bytes, str, int]:
+        """A step's digest, its name, and its earlier tries. It takes the name of an equal step that has raised.
+
+        So a resumed job finds the result at its first try, and does not repeat what has succeeded at a later one.
+        """
+        digest = self._digest(identity)
+        return digest, *(failed.pop(0) if (failed := self.failed.get(digest)) else (self._count(digest), 0))
+
+    def _digest(self, identity: bytes) -> bytes:
+        return hashlib.blake2b(identity, digest_size=16, key=self.key.encode()[-64:]).digest()
+
+    def _count(self, digest: bytes) -> str:
         self.seen[digest] = self.seen.get(digest, 0) + 1
         return hashlib.blake2b(b"%s%d" % (digest, self.seen[digest]), digest_size=16).hexdigest()
 
@@ -114,7 +129,8 @@ class Run(Call):
         self._busy_threads = 0
         self._has_place = True
         self._is_leaving = self._is_ending = self._is_noting = False
-        self._idle: asyncio.Event | None = None  # while it is handed over
+        self._idle: asyncio.Event | None = None  # while it comes to rest
+        self._open: dict[object, asyncio.Task[Any] | None] = {}  # the task of each step and wait
         self._wakes: list[int] = []
         self._telling, self._seating, self._asking = asyncio.Lock(), asyncio.Lock(), asyncio.Lock()
         self.bell = asyncio.Event()  # an answer may have come
@@ -179,7 +195,14 @@ class Run(Call):
             )
         arguments = server.signature.read_arguments(payload)
         SCOPE.set(self._root)
-        result = server.signature.write_result(await server.run_job(self, arguments), as_json=False)
+        try:
+            returned = await server.run_job(self, arguments)
+        except Exception:
+            if self._open and not self.is_stopped:  # as after ``gather``: a retry need not repeat the other steps
+                self._block(self._root, +1)
+                await self._come_to_rest(STEP_S)
+            raise
+        result = server.signature.write_result(returned, as_json=False)
         return checked_size(result, f"the result of {self._ledger.function}")
 
     def _begin_to_end(self) -> None:
@@ -191,8 +214,9 @@ class Run(Call):
 
     async def _finish(self, result: bytes) -> None:
         keys, token = self._keys, self._record.token
-        if unused := [self._kept[key] for key in self._unused if "." not in key.removeprefix(self._data)]:
-            names = ", ".join(dict.fromkeys(step.name for step in unused if step is not None))
+        outer = (self._kept[key] for key in self._unused if "." not in key.removeprefix(self._data))
+        if unused := [step for step in outer if step is not None and step.kind != "sleep"]:
+            names = ", ".join(dict.fromkeys(step.name for step in unused))
             reason = (
                 f"the job {self.job_id!r} has resumed without using {len(unused)} recorded steps ({names:.200}), so "
                 "work may have been done twice. Unless its code has changed, take times and random values from a step"
@@ -209,8 +233,10 @@ class Run(Call):
         if await self._end(done, size, *writes, *map(Delete, data[:at_once]), has_data=has_more):
             await delete_all(self._ledger.store, data[at_once:])
 
-    async def _fail(self, error: BaseException) -> None:
-        server, record = self._bench.server, at_rest(self._record)
+    async def _fail(self, raised: BaseException) -> None:
+        server, record, error = self._bench.server, at_rest(self._record), raised
+        while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
+            error = error.exceptions[0]  # the text of a TaskGroup's error names no cause
         error_type, text = describe_error(error)
         record = replace(record, error_type=error_type, error_text=text[:MAX_TEXT_CHARS], details=None, losses=0)
         is_final = isinstance(error, NodesLost) or (isinstance(error, InvalidArguments) and not error.is_of_call)
@@ -218,7 +244,7 @@ class Run(Call):
             listed = expected_error(error, server.raises)
             record, is_final = replace(record, error_type=listed.error_type, details=listed.details), True
         else:
-            logger.error("the job %r of %s has raised", self.job_id, self._ledger.function, exc_info=error)
+            logger.error("the job %r of %s has raised", self.job_id, self._ledger.function, exc_info=raised)
         record = replace(record, failures=record.failures + 1, data_bytes=self._data_bytes)
         if is_final or record.failures > server.retries:
             await self._end(replace(record, state=JobState.FAILED), self._data_bytes, has_data=True)
@@ -266,18 +292,16 @@ class Run(Call):
                 self._task.cancel()
 
     def close(self) -> None:
-        """Free the place, as soon as no thread works for this run."""
+        """Cancel the steps and waits that are left, and free the place as soon as no thread works for this run."""
         self.is_stopped, self._task = True, None
+        for task in self._open.values():
+            if task is not None and not task.cancelling():
+                task.cancel()
         self._review()
 
     async def hand_over(self, patience_s: float, *, waits_for_threads: bool) -> None:
         """Give the job back as soon as its running steps are recorded. After ``patience_s``, they are cancelled."""
-        self._is_leaving = True
-        idle = self._idle = self._idle or asyncio.Event()
-        self._review()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(patience_s):
-                await idle.wait()
+        idle = await self._come_to_rest(patience_s)
         if waits_for_threads and self._busy_threads:  # it cannot be stopped, and would run on two nodes
             await idle.wait()
         if not (self._is_ending or self.is_settled):
@@ -285,6 +309,16 @@ class Run(Call):
             is_asking = bool(self._record.question_id)
             record = replace(self._record, worker="", is_parked=False, wakes_ms=0)
             await self._give_back(replace(record, state=JobState.ASKING if is_asking else JobState.QUEUED))
+
+    async def _come_to_rest(self, patience_s: float) -> asyncio.Event:
+        """Begin no further step, and wait for the running ones. Returns the event that tells of their end."""
+        self._is_leaving = True
+        idle = self._idle = self._idle or asyncio.Event()
+        self._review()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(patience_s):
+                await idle.wait()
+        return idle
 
     # -- its place -----------------------------------------------------------------------------------------------------
 
@@ -335,6 +369,8 @@ class Run(Call):
         self._block(scope, +1)
         self._review()
         self._note_soon()
+        wait = object()
+        self._open[wait] = asyncio.current_task()
         try:
             yield
         except asyncio.CancelledError:
@@ -347,8 +383,11 @@ class Run(Call):
             self._block(scope, -1)
             await self._wake()
             raise
-        self._block(scope, -1)
-        await self._wake()
+        else:
+            self._block(scope, -1)
+            await self._wake()
+        finally:
+            del self._open[wait]
 
     # -- its status ----------------------------------------------------------------------------------------------------
 
@@ -409,17 +448,22 @@ class Run(Call):
         return scope if scope is not None and scope.run is self else self._root
 
     def _next_step(self, identity: bytes) -> tuple[Scope, str]:
-        """The key of a step within another step has a dot: it stays unused if the outer one is recorded."""
         scope = self._scope()
-        return scope, f"{self._data}{JOB_STEP}{'' if scope is self._root else '.'}{scope.next_key(identity)}"
+        return scope, self._step_key(scope, scope.next_key(identity))
+
+    def _step_key(self, scope: Scope, name: str) -> str:
+        """The key of a step within another step has a dot: it stays unused if the outer one is recorded."""
+        return f"{self._data}{JOB_STEP}{'' if scope is self._root else '.'}{name}"
 
     def key(self, name: str) -> str:
         return self._scope().next_key(b"key " + name.encode(errors="replace"))
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
-        return self._step(*self._next_step(step.identity), step)
+        scope = self._scope()
+        return self._step(scope, step, *scope.next_try(step.identity))
 
-    async def _step(self, scope: Scope, key: str, step: Step) -> Any:
+    async def _step(self, scope: Scope, step: Step, digest: bytes, name: str, tries: int) -> Any:
+        key = self._step_key(scope, name)
         data = self._unused.pop(key, None)
         if data is not None:
             return step.read(data)
@@ -428,7 +472,8 @@ class Run(Call):
                 await asyncio.Event().wait()  # until it is stopped: another worker takes this step
         self._block(scope, +1)
         self._active += 1
-        inner = Scope(self, key)
+        inner = Scope(self, f"{key} {tries}" if tries else key)  # each try has its own steps, keys and children
+        self._open[inner] = asyncio.current_task()
         token = SCOPE.set(inner)
         try:
             await self._wake()
@@ -438,6 +483,9 @@ class Run(Call):
             result = step.read(data)  # also the first time, so that all starts get the same
             await self._record_step(key, step.name, "step", began_ms, data)
         finally:
+            if key not in self._kept:  # else its write may still arrive
+                scope.failed.setdefault(digest, []).append((name, tries + 1))
+            del self._open[inner]
             SCOPE.reset(token)
             self._block(inner, +1)  # for good
             self._block(scope, -1)
@@ -474,8 +522,9 @@ class Run(Call):
     # -- sleeps and questions ------------------------------------------------------------------------------------------
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
-        """It is known by its number alone, since ``seconds`` are often computed from the time."""
-        return self._sleep(*self._next_step(b"sleep"), seconds)
+        """A round length tells it from other sleeps. Any other is computed from the time, and differs at each start."""
+        is_round = seconds > 0 and round(seconds, 2) == seconds
+        return self._sleep(*self._next_step(b"sleep %.2f" % seconds if is_round else b"sleep"), seconds)
 
     async def _sleep(self, scope: Scope, key: str, seconds: float) -> None:
         wall_ms, data = self._runtime.wall_ms, self._unused.pop(key, None)
