@@ -140,6 +140,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/routing.py --json perf/results/routing.json
 	$(BIN)/python perf/cliffs.py --json perf/results/cliffs.json
 	$(BIN)/python perf/functions.py --rival none --json perf/results/functions.json
+	$(BIN)/python perf/jobs.py --rival none --json perf/results/jobs.json
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
 	$(BIN)/python perf/start.py --json perf/results/start.json
 	$(BIN)/python perf/newest.py --way unix --way tls --json perf/results/newest.json
@@ -158,6 +159,7 @@ compare: $(VENV)/.installed-dev
 	mkdir -p perf/results
 	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write docs/figures.md --draw docs/comparison
 	$(BIN)/python perf/functions.py --json perf/results/functions.json
+	$(BIN)/python perf/jobs.py --json perf/results/jobs.json
 
 SEEDS ?= 1000
 FIRST ?= 0

@@ -256,3 +256,10 @@ def test_a_group_at_the_gateway(rows_of):
 def test_whole_nodes(rows_of: Any) -> None:
     rows = rows_of("whole_nodes.py", "--case", "thousand", "--nodes", 4)
     assert {row["metric"]: row["value"] for row in rows}["healthy_removed"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("case", "metric"), [("rate", "jobs_per_second"), ("crowd", "cpu_us_per_job")])
+def test_jobs(rows_of, case, metric):
+    rows = rows_of("jobs.py", "--case", case, "--rival", "none", "--scale", 0.001)
+    assert min(row["value"] for row in rows if row["metric"] == metric) > 0

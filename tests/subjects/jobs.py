@@ -63,10 +63,10 @@ class Book:
 
 class JobsProcess(Leaver):
     def __init__(self, host: Host, book: Book) -> None:
-        super().__init__(host, self._main)
+        super().__init__(host, self._work_on_jobs)
         self._book, self._chance = book, host.random("jobs")
 
-    async def _main(self, place: Place) -> None:
+    async def _work_on_jobs(self, place: Place) -> None:
         self.place = place
         network = place.network
         await network.join_network()
