@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import itertools
 import json
 import signal
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from zmesh.gateway.a2a_messages import Reason
 from zmesh.gateway.limits import Limits
 
 CARD = "/.well-known/agent-card.json"
+NUMBERS = itertools.count()
 
 
 def request_of(method, **params):
@@ -28,7 +30,7 @@ def request_of(method, **params):
 
 def message_of(*parts, **more):
     parts = [{"text": part} if isinstance(part, str) else part for part in parts]
-    return {"messageId": "m", "role": "ROLE_USER", "parts": parts, **more}
+    return {"messageId": f"m{next(NUMBERS)}", "role": "ROLE_USER", "parts": parts, **more}
 
 
 class Partner:
@@ -258,6 +260,27 @@ async def test_a_task_streams_until_its_question_and_another_gateway_continues_i
     assert (await partner.send("report", "no", taskId=task_id))[0] is Reason.UNSUPPORTED_OPERATION
     assert (await partner.ask("report", "SubscribeToTask", id=task_id))[0] is Reason.UNSUPPORTED_OPERATION
     assert (await partner.ask("report", "CancelTask", id=task_id))[0] is Reason.TASK_NOT_CANCELABLE
+
+
+@at_desk
+async def test_a_message_that_is_sent_again_gets_its_task_until_that_was_answered_or_cancelled(desk):
+    partner, other = await serve(desk, report), Partner(desk, "other")
+
+    async def send(topic="tides", who=partner):
+        return await who.send("report", topic, messageId="once")
+
+    first, twin = await asyncio.gather(send(), send())
+    desk.limit(Limits())
+    assert first == twin == await send()
+    events = await partner.stream("report", "SendStreamingMessage", message=message_of("tides", messageId="once"))
+    assert events == [{"task": first}]
+    assert await send("ink") == await send("ink")  # has ended
+    ids = [first["id"], (await send("moons"))["id"], (await send(who=other))["id"]]
+    await partner.send("report", "yes", taskId=first["id"])
+    ids.append((await send())["id"])
+    await partner.ask("report", "CancelTask", id=ids[-1])
+    ids.append((await send())["id"])
+    assert (len(set(ids)), (await send())["id"]) == (5, ids[-1])
 
 
 @at_desk

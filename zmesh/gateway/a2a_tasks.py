@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import uuid
 from collections.abc import AsyncGenerator
 from datetime import UTC, datetime
@@ -35,6 +36,7 @@ from zmesh.gateway.rights import Rights
 CONTEXT: Final = "a2a.context"  # the tag of a job with the id of its conversation
 BYTES: Final = "a2a.bytes"  # the tag of a job whose result is bytes: no worker may be there to say so
 MOST_SEARCHED: Final = 1000  # the newest jobs of a token and a function, among which ListTasks filters and sorts
+MOST_REUSES: Final = 20  # of one message for new tasks, after which a repetition is not recognised
 PAGE_BYTES: Final = 4 * MIB  # of results, after which a page of ListTasks ends
 
 STATES: Final = {
@@ -83,9 +85,17 @@ class FunctionTasks:
         self._jobs = OutsiderJobs(rights, own_only=True)
 
     async def start(self, message: ClientMessage, info: FunctionInfo) -> JobTask:
+        """A client that has lost the response sends its message again, and gets the task of the first one."""
         tags = {CONTEXT: message.context_id or uuid.uuid4().hex} | ({BYTES: ""} if returns_bytes(info) else {})
         try:
-            job = await self._jobs.spawn(self.function, arguments_in(message.parts, info), tags=tags)
+            arguments = arguments_in(message.parts, info)
+            about = msgspec.json.encode([self.function, message.message_id, message.context_id])
+            ids = (hashlib.sha256(b"%d%b%b" % (use, about, arguments)).hexdigest()[:32] for use in range(MOST_REUSES))
+            while not (
+                job := await self._jobs.spawn(self.function, arguments, job_id=next(ids, None), tags=tags)
+            ).is_new:
+                if not await _was_received(job):
+                    return JobTask(job, job.found, is_repeated=True)
         except InvalidArguments as error:
             raise with_schema(error, info.arguments) from None
         # However quick the job is, its stream has the same events.
@@ -140,9 +150,10 @@ class FunctionTasks:
 class JobTask:
     """One task, while a request follows it."""
 
-    def __init__(self, job: OutsiderJob, status: JobStatus, answered: str = "") -> None:
+    def __init__(self, job: OutsiderJob, status: JobStatus, answered: str = "", *, is_repeated: bool = False) -> None:
         """``status`` is the first that the client gets. ``answered`` is the question that this request has answered."""
         self._job, self._status, self._answered = job, status, answered
+        self._has_arrived = is_repeated and (status.has_ended or status.state is JobState.ASKING)
 
     async def described(self) -> Json:
         is_done = self._status.state is JobState.DONE
@@ -170,6 +181,8 @@ class JobTask:
 
     async def _changes(self) -> AsyncGenerator[JobStatus]:
         """Those that a client can see: a step, or a move to another node, is none."""
+        if self._has_arrived:
+            return
         async with contextlib.aclosing(self._job.watch()) as statuses:
             async for found in statuses:
                 before, self._status = self._status, _working(found) if is_answered(found, self._answered) else found
@@ -178,6 +191,11 @@ class JobTask:
                 yield self._status
                 if self._status.state is JobState.ASKING and self._status.question_id != before.question_id:
                     return
+
+
+async def _was_received(job: OutsiderJob) -> bool:
+    """A client that has answered or cancelled a task had its id. So it uses the message again, for a new task."""
+    return job.found.state is JobState.CANCELLED or any(step.kind == "input" for step in await job.steps())
 
 
 def _working(status: JobStatus) -> JobStatus:
