@@ -26,9 +26,9 @@ def page(tmp_path):
 def test_a_job_is_started_found_by_its_link_answered_and_shows_its_steps_and_its_error_as_text(page):
     page.get_by_role("tab", name="Functions").click()
     page.locator('#function-list [data-name="report"]').click()
-    page.get_by_label("topic", exact=True).fill(SCRIPT + "x" * 200)
+    page.get_by_label("topic", exact=True).fill(SCRIPT + "\u202e001" + "x" * 200)
     page.get_by_role("button", name="Start as a job").click()
-    expect(page.locator("#job-asks")).to_contain_text(SCRIPT)
+    expect(page.locator("#job-asks")).to_contain_text(SCRIPT + r"\u202e001")
     page.reload()
     page.get_by_label("copies", exact=True).fill("0")
     page.keyboard.press("Enter")

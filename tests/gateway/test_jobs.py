@@ -184,6 +184,27 @@ async def test_metrics_and_the_doctor_name_jobs_that_no_worker_can_take(desk):
 
 
 @at_desk
+async def test_the_live_page_is_told_of_jobs_without_a_worker_and_only_operators_whose_they_are(desk):
+    served, *_ = await open_office(desk)
+    operator, bob = client(desk), client(desk, "bob", "ask double")
+
+    async def told(who):
+        live = desk.begin("GET", "/v1/live", who.token)
+        assert await live.status() == 200
+        _, view = await live.event()
+        live.task.cancel()
+        await asyncio.wait([live.task])
+        return view["jobs_without_worker"]
+
+    await operator("POST", "jobs/report", TIDES)
+    assert await told(operator) == []
+    await served.close()
+    await asyncio.sleep(5.0)
+    ((named,), (withheld,)) = await told(operator), await told(bob)
+    assert ("report" in named["reason"], "report" in str(withheld)) == (True, False)
+
+
+@at_desk
 async def test_the_right_to_all_keys_is_none_to_jobs(desk):
     await open_office(desk)
     for _ in range(6):  # several pages of the store

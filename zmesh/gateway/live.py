@@ -22,7 +22,9 @@ from zmesh import (
     NodeStatus,
     UsageError,
 )
+from zmesh.incidents import IncidentLog
 from zmesh.model import MeshStatus, now_ms
+from zmesh.process.tasks import Tasks
 from zmesh.statistics import FAULTY_LOSSES
 from zmesh.version import __version__
 
@@ -85,6 +87,7 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     agents: list[LiveAgent]  # the first 1,000
     agent_count: int
     traffic: list[tuple[str, str, float]]  # sender, receiver, and messages a second
+    jobs_without_worker: list[Incident] | None = None  # one for each function; None if the store has not told
 
     def without_details(self) -> LiveMesh:
         """For callers that may not administer the mesh: they see what kind of thing is wrong, and no texts."""
@@ -93,7 +96,9 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
             return replace(problem, source="", reason=f"{problem.kind.replace('_', ' ')}; {WITHHELD}")
 
         nodes = [replace(node, problems=node.problems and list(map(withheld, node.problems))) for node in self.nodes]
-        return replace(self, nodes=nodes, agents=[replace(agent, errors=[]) for agent in self.agents])
+        agents = [replace(agent, errors=[]) for agent in self.agents]
+        jobs = self.jobs_without_worker and list(map(withheld, self.jobs_without_worker[:1]))
+        return replace(self, nodes=nodes, agents=agents, jobs_without_worker=jobs)
 
 
 class _Sample(NamedTuple):
@@ -106,10 +111,14 @@ class Observer:
 
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
+        self._tasks = Tasks(IncidentLog(lambda told: network.report_incident(told.kind, told.reason, told.source)))
         self._samples: dict[str, _Sample] = {}
         self._silent_since: dict[str, float] = {}  # nodes that have not answered the last question
         self._looking: asyncio.Task[LiveMesh] | None = None
         self._looked_at = 0.0
+        self._counting: asyncio.Task[None] | None = None
+        self._jobs: list[Incident] | None = None
+        self._counted_at = 0.0
         self._watchers = 0
 
     async def views(self) -> AsyncIterator[LiveMesh]:
@@ -128,6 +137,9 @@ class Observer:
                 self._looking.cancel()
                 self._looking = None
                 self._silent_since.clear()
+            if not self._watchers and self._counting is not None:
+                self._counting.cancel()
+                self._counting = None
 
     async def _view(self) -> LiveMesh:
         now = monotonic()
@@ -142,7 +154,7 @@ class Observer:
         network, before = self._network, self._samples
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         asked = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED][:MAX_ASKED]
-        answers = await asyncio.gather(*map(self._ask, asked))
+        jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
         now = {each.activity.node_id: each for each in answers if each is not None}
         self._silent_since = {name: self._silent_since[name] for name in asked if name in self._silent_since}
         # One late answer does not make the problems of a node vanish from the page.
@@ -159,7 +171,28 @@ class Observer:
             agents=self._agents(agents[:MAX_AGENTS], pairs),
             agent_count=len(agents),
             traffic=[each for pair in pairs.values() for each in _traffic(*pair)],
+            jobs_without_worker=jobs,
         )
+
+    async def _jobs_without_worker(self) -> list[Incident] | None:
+        """The first count of many jobs outlasts a look, and a store that is down must not hold up the page."""
+        if self._counting is None or self._counting.done():
+            self._counting = self._tasks.spawn(self._count_jobs(), "counting jobs for the live page")
+        await asyncio.wait((self._counting,), timeout=ANSWER_S)
+        return self._jobs if monotonic() - self._counted_at < RECENT_S else None
+
+    async def _count_jobs(self) -> None:
+        try:
+            counts = await self._network.jobs.counts()
+        except NetworkError:
+            self._jobs = None
+            return
+        self._counted_at = monotonic()
+        self._jobs = [
+            Incident(kind=IncidentKind.JOBS_WAITING, source=each.function, reason=each.obstacle, count=1)
+            for each in counts
+            if each.obstacle
+        ]
 
     async def _ask(self, node_id: str) -> _Sample | None:
         began = monotonic()

@@ -18,9 +18,14 @@ export function set(target, attributes) {
   }
 }
 
+// Control characters but tabs and ends of lines, and those that turn text around: "001" could be approved as "100".
+const UNSEEN = /(?![\t\n\r])[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu;
+const escaped = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
+
 /** Write only what has changed: a selection stays, and screen readers stay silent. */
 export function write(target, text) {
-  if (target.textContent !== String(text)) target.textContent = text;
+  const shown = String(text ?? "").replace(UNSEEN, escaped);
+  if (target.textContent !== shown) target.textContent = shown;
 }
 
 const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\]|\{\}|[[\]{},:]/g;

@@ -217,7 +217,7 @@ const UNANSWERED =
   "It sends heartbeats, but does not answer: its event loop is blocked, or messages to or from it do not get through.";
 
 /** The problems of all nodes. One that several nodes have in the same words is listed once. */
-function problemsOf({ nodes, agents }) {
+function problemsOf({ node_id: gateway, nodes, agents, jobs_without_worker: jobs }) {
   const found = new Map();
   const add = (node, key, since, words) => {
     const problem = found.get(key) ?? { nodes: new Set(), since, words };
@@ -234,6 +234,7 @@ function problemsOf({ nodes, agents }) {
       add(name, `${kind} ${words}`, since, last ? `${words}\n${oneLine(last[1])}` : words);
     }
   }
+  for (const { kind, reason } of jobs ?? []) if (!found.has(`${kind} ${reason}`)) add(gateway, `${kind} ${reason}`, null, reason);
   return [...found.values()];
 }
 
@@ -251,7 +252,7 @@ function showProblems(mesh) {
   );
 }
 
-/** "All well" is said only if every node was asked, has answered, and has no problem. */
+/** "All well" is said only if every node was asked, has answered, and has no problem, and no job lacks a worker. */
 function showSummary(seen) {
   const { mesh, node_id, nodes, agents, agent_count, status } = seen;
   const there = nodes.filter(({ info }) => stateOf(info) !== "left");
@@ -268,6 +269,7 @@ function showSummary(seen) {
     .filter(([count]) => count)
     .map(([count, word]) => `${count} ${word}`);
   if (status.has_majority === false) counts.push("no strong store");
+  else if (!seen.jobs_without_worker) counts.push("jobs not checked");
   write($("mesh"), mesh === "default" ? "zmesh" : `zmesh: ${mesh}`);
   const standing = counts.length ? counts.join(", ") : "all well";
   write(
