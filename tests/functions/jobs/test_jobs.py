@@ -77,6 +77,19 @@ async def test_a_job_outlives_its_caller_and_waits_for_a_worker(mesh):
 
 
 @simulated
+async def test_a_job_says_at_once_that_the_last_worker_was_killed(mesh):
+    desk = await mesh.node("desk")
+    await desk.remote(double).spawn(Order("first"))  # creates the store
+    worker = mesh.program("worker", lambda network: network.serve(double))
+    await (await desk.remote(double).spawn(Order("tea"))).result()
+    worker.kill()
+    job = await desk.remote(double).spawn(Order("tea"))
+    await asyncio.sleep(5.0)
+    assert "no worker takes" in (await job.status()).obstacle
+    assert [each.workers for each in await desk.jobs.counts()] == [0]
+
+
+@simulated
 async def test_spawn_as_starts_a_job_once(mesh):
     remote = (await serving(mesh, double)).remote(double)
     jobs = await asyncio.gather(*(remote.spawn_as("order 7", Order("tea", count)) for count in (1, 2, 3)))

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from zmesh.coordinator.coordination import Processes
 from zmesh.core.strong import Compare, CompareTarget, Delete, Get, KeyValue, Operation, Put, Range, Relation, Txn
 from zmesh.errors import (
     BacklogFull,
@@ -40,7 +41,6 @@ from zmesh.messaging.requests import without_deadline
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import message_sources
 from zmesh.state.strong.guard import JOB_ANSWER, JOB_ARGUMENTS, JOB_STEP, from_caller
-from zmesh.state.strong.store import StrongStore
 
 BACKLOG_SHARE: Final = 4  # of ``durable_limit_bytes``, since the store is in memory
 GRANT_SHARE: Final = 16  # of the backlog's free room, which jobs of one weight may fill before all are counted again
@@ -63,7 +63,8 @@ class _Waiter:
 class Ledger:
     """The jobs of one function. Methods raise ``MinorityPartition`` and ``Refused``, as the store does."""
 
-    def __init__(self, function: str, store: StrongStore, runtime: NodeRuntime, limit_bytes: int) -> None:
+    def __init__(self, function: str, processes: Processes, runtime: NodeRuntime, limit_bytes: int) -> None:
+        store, self._has_ended = processes.store, processes.has_ended
         self.function, self.store, self.keys, self.runtime = function, store, Keys(function), runtime
         self.archive = Archive(store, self.keys, runtime, limit_bytes // BACKLOG_SHARE)
         self.timeout_s = runtime.patient(ANSWER_S)
@@ -153,8 +154,10 @@ class Ledger:
         return len(self._workers)
 
     def _note_workers(self, items: Sequence[KeyValue]) -> None:
+        """Workers end the leases of dead ones. That of the last stays until it expires, and must not count."""
         had_workers = bool(self._workers)
-        self._workers = frozenset(each.key.removeprefix(self.keys.worker) for each in items)
+        names = (each.key.removeprefix(self.keys.worker) for each in items)
+        self._workers = frozenset(name for name in names if not self._has_ended(name.rpartition(" ")[0]))
         if had_workers != bool(self._workers) and self._is_fed:
             self._ring_all()
 

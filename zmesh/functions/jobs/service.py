@@ -40,7 +40,8 @@ class Jobs:
     def __init__(self, node: NodeParts, catalog: Catalog, ledger_of: Callable[[str], Awaitable[Ledger]]) -> None:
         """``ledger_of`` leads to the network's present node."""
         self._node, self._catalog, self._ledger_of = node, catalog, ledger_of
-        self._runtime, self._store = node.plane.runtime, node.coordination._processes.store
+        self._runtime, self._processes = node.plane.runtime, node.coordination._processes
+        self._store = self._processes.store
         self._ledgers: dict[str, Ledger] = {}
         self._boards: dict[str, Board] = {}
         self._crew: Crew | None = None
@@ -180,7 +181,7 @@ class Jobs:
             if len(self._ledgers) >= MAX_LEDGERS:  # those in use stay with their users
                 self._ledgers.clear()
             limit_bytes = self._node.config.durable_limit_bytes
-            self._ledgers[function] = Ledger(function, self._store, self._runtime, limit_bytes)
+            self._ledgers[function] = Ledger(function, self._processes, self._runtime, limit_bytes)
         return self._ledgers[function]
 
     async def _ledger_with_news(self, function: str) -> Ledger:
