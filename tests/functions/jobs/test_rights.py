@@ -56,7 +56,7 @@ async def test_a_caller_forges_no_result_step_or_name_and_reads_no_other_functio
     for operation in (
         Put(status, b"d"),
         Delete(status),
-        Put(f"~job/greet/result/{token}", b""),
+        Put(f"~job/greet/result/{job.id}", b""),
         Put(f"~job/greet/data/{token}/step 1", b""),
         Put(f"~job/greet/data/{token}/arguments", from_caller("hub", b"{}")),
         Put("~job/greet/live/worker/phone 1 1", b""),

@@ -82,8 +82,8 @@ class Archive:
         keys, writes = self._keys, list[Operation]()
         for entry, note in batch:
             token = entry.key.rpartition(" ")[2]
-            writes += (Delete(keys.result + token), Delete(keys.timeline + token))
-            writes += [Delete(keys.status + note.job_id)] if note.job_id else []
+            writes.append(Delete(keys.timeline + token))
+            writes += [Delete(prefix + note.job_id) for prefix in (keys.status, keys.result) if note.job_id]
             left = msgspec.msgpack.encode(EndNote("", 0, has_data=True))
             writes.append(Put(entry.key, left) if note.has_data else Delete(entry.key))
         unchanged = tuple(at(entry.key, entry.mod_revision) for entry, _ in batch)

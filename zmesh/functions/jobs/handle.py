@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
-from typing import Any, Generic, TypeVar
+from contextlib import aclosing, nullcontext, suppress
+from typing import Any, Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
-from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, RequestTimeout, UnknownJob
+from zmesh.core.strong import Get, KeyValue
+from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob
 from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
 from zmesh.functions.jobs.ledger import Ledger
-from zmesh.functions.jobs.patience import patiently
+from zmesh.functions.jobs.patience import item, patiently
 from zmesh.functions.jobs.records import JobState, JobStatus, JobStep, Record, checked_id, checked_size
 from zmesh.functions.jobs.run import current_scope
 from zmesh.functions.raising import Classes, own_error
@@ -20,6 +21,7 @@ from zmesh.model import check_timeout
 from zmesh.state.strong.guard import JOB_ARGUMENTS, caller_of
 
 R = TypeVar("R")
+LOOK_S: Final = 1.0  # for the first look at a job, at least
 
 
 class Job(Generic[R]):
@@ -75,33 +77,40 @@ class Job(Generic[R]):
     async def _outcome(self, timeout_s: float | None) -> bytes:
         check_timeout(timeout_s)
         ledger, scope = await self._ledger_of(self.function), current_scope()
-        if scope is None:
-            record = await self._end(ledger, timeout_s)
-        else:
-            async with scope.run.aside(scope):
-                record = await self._end(ledger, timeout_s)
+        began, record, result = ledger.store.clock(), None, None
+        with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
+            record, result = await self._look(ledger, min(ledger.timeout_s, max(LOOK_S, timeout_s or 0.0)))
+        if record is None or not record.has_ended:
+            async with nullcontext() if scope is None else scope.run.aside(scope):
+                record = await self._end(ledger, record, timeout_s, began)
+            if record.state is JobState.DONE:
+                _, result = await patiently(self._look, ledger)
         if record.state is JobState.CANCELLED:
             raise JobCancelled(f"the job {self.id!r} of {self.function} was cancelled")
         if record.state is JobState.FAILED:
             raise self._error_of(record)
-        if (found := await patiently(ledger.store.value, ledger.keys.result + record.token)) is None:
+        if result is None:
             raise UnknownJob(f"the job {self.id!r} of {self.function} is done, and has just been removed as too old")
-        return found.value
+        return result.value
 
-    async def _end(self, ledger: Ledger, timeout_s: float | None) -> Record:
-        record = None
-        if timeout_s is not None and timeout_s < ledger.timeout_s:  # a job that has ended gives its result in any case
-            record, _ = await ledger.read(self.id)
-            if record.has_ended:
-                return record
+    async def _look(self, ledger: Ledger, timeout_s: float) -> tuple[Record, KeyValue | None]:
+        done = await ledger.store.read(
+            (Get(ledger.keys.status + self.id), Get(ledger.keys.result + self.id)), timeout_s
+        )
+        return ledger.checked(self.id, item(done, 0))[0], item(done, 1)
+
+    async def _end(self, ledger: Ledger, record: Record | None, timeout_s: float | None, began: float) -> Record:
+        left_s = None if timeout_s is None else began + timeout_s - ledger.store.clock()
+        obstacle = ""
         try:
-            async with asyncio.timeout(timeout_s), aclosing(ledger.changes(self.id)) as changes:
+            async with asyncio.timeout(left_s), aclosing(ledger.changes(self.id)) as changes:
                 async for record, _ in changes:
                     if record.has_ended:
                         return record
+                    obstacle = ledger.obstacle
         except TimeoutError:
             pass
-        why = ledger.store.absence or ("the strong store has not answered" if record is None else ledger.obstacle)
+        why = ledger.store.absence or ("the strong store has not answered" if record is None else obstacle)
         if not why and record is not None:
             why = f"it asks {record.question!r:.200}" if record.question else f"it is {record.state}"
         raise RequestTimeout(f"the job {self.id!r} of {self.function} has not ended within {timeout_s:g} s: {why}")

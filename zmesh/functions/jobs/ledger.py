@@ -137,9 +137,9 @@ class Ledger:
         reads = Get(self.keys.status + job_id), Range(self.keys.worker)
         done = await self.store.read(reads, timeout_s or self.timeout_s)
         self._note_workers(page(done, 1).items)
-        return self._checked(job_id, item(done, 0))
+        return self.checked(job_id, item(done, 0))
 
-    def _checked(self, job_id: str, found: KeyValue | None) -> tuple[Record, KeyValue]:
+    def checked(self, job_id: str, found: KeyValue | None) -> tuple[Record, KeyValue]:
         if found is None or (record := read_record(found.value)) is None:
             raise UnknownJob(
                 f"{self.function} has no job {job_id!r}: of those that have ended, the last {KEPT_JOBS:,} are kept "
@@ -215,7 +215,7 @@ class Ledger:
                     revision = last[1].mod_revision
                 if waiter.item is not None and waiter.item.mod_revision > revision:
                     revision = waiter.item.mod_revision
-                    last = self._checked(job_id, waiter.item if waiter.item.version else None)
+                    last = self.checked(job_id, waiter.item if waiter.item.version else None)
                 if last is not None:
                     yield last
 
@@ -309,7 +309,7 @@ class Ledger:
                 break
             if item(done, 1) is not None:
                 raise WrongJobState(f"the question of the job {job_id!r} has an answer already")
-            record, found = self._checked(job_id, item(done, 0))
+            record, found = self.checked(job_id, item(done, 0))
         with suppress(TimeoutError, UnknownJob):
             async with (
                 asyncio.timeout(self.runtime.patient(VERDICT_S) if has_workers else 0.0),
@@ -324,7 +324,7 @@ class Ledger:
     async def _is_refused(self, job_id: str, key: str) -> bool:
         """A complaint may be that about an earlier answer, and the answer may have been taken since."""
         done = await patiently(self.store.read, (Get(self.keys.status + job_id), Get(key)))
-        record, _ = self._checked(job_id, item(done, 0))
+        record, _ = self.checked(job_id, item(done, 0))
         return item(done, 1) is None and bool(record.question_id) and key.endswith(record.question_id)
 
     async def cancel(self, job_id: str) -> bool:

@@ -173,7 +173,7 @@ class Keys:
         self.worker = f"{self.live}worker/"  # by its name, under its lease
         self.bell = f"{self.live}bell"  # its value is the id of the job that has got an answer last
         self.status = f"{root}status/"  # by id
-        self.result = f"{root}result/"  # by token
+        self.result = f"{root}result/"  # by id, so that one read gets it with the status
         self.timeline = f"{root}timeline/"  # by token, once the steps are deleted
         self.ended = f"{root}ended/"  # by time and token
         self.counts = f"{root}count/"  # only the versions of these keys count

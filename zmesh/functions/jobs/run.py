@@ -222,7 +222,7 @@ class Run(Call):
                 "work may have been done twice. Unless its code has changed, take times and random values from a step"
             )
             self._runtime.incidents.report(IncidentKind.JOB_STEPS_UNUSED, source=self._ledger.function, reason=reason)
-        writes, size = [Put(keys.result + token, result)], len(result)
+        writes, size = [Put(keys.result + self.job_id, result)], len(result)
         if steps := [step for step in self._kept.values() if step is not None]:
             writes.append(Put(keys.timeline + token, _write(steps[-TIMELINE_STEPS:])))
             size += len(writes[-1].value)
