@@ -19,7 +19,6 @@ async def restart(node, function):
     await serve(node, function)
 
 
-@pytest.mark.slow
 @directed
 async def test_a_step_that_has_succeeded_at_its_second_try_does_not_run_again(mesh):
     store, a = await nodes_of(mesh, "a")
@@ -55,7 +54,6 @@ async def test_a_step_that_has_succeeded_at_its_second_try_does_not_run_again(me
     assert not a.incidents("job_steps_unused")
 
 
-@pytest.mark.slow
 @directed
 async def test_branches_find_their_own_sleeps_in_any_order(mesh):
     store, a = await nodes_of(mesh, "a")
