@@ -82,10 +82,10 @@ def _server(command: list[Any], socket: Path, stop: int, **options: Any) -> Iter
 
 def postgres_programs() -> Path:
     """Raises ``RivalMissing``."""
-    found = [*filter(None, [shutil.which("initdb")]), *Path("/usr/lib/postgresql").glob("*/bin/initdb")]
-    if not found:
+    found = shutil.which("initdb") or next(Path("/usr/lib/postgresql").glob("*/bin/initdb"), None)
+    if found is None:
         raise RivalMissing("DBOS needs PostgreSQL's initdb and postgres (Debian: apt-get install postgresql)")
-    return Path(found[0]).resolve().parent
+    return Path(found).resolve().parent
 
 
 @contextlib.contextmanager
@@ -94,7 +94,7 @@ def postgres(home: Path) -> Iterator[str]:
     programs, user = postgres_programs(), "nobody" if os.getuid() == 0 else None
     if user is not None:
         shutil.chown(home, user)
-    create = [programs / "initdb", "--no-sync", "-A", "trust", "-U", "perf", home / "data"]
+    create: list[str | Path] = [programs / "initdb", "--no-sync", "-A", "trust", "-U", "perf", home / "data"]
     subprocess.run(create, check=True, capture_output=True, user=user, cwd=home)
     serve = [programs / "postgres", "-D", home / "data", "-k", home, "-h", "", "-c", "shared_buffers=512MB"]
     with _server(serve, home / ".s.PGSQL.5432", signal.SIGINT, user=user, cwd=home):
