@@ -178,6 +178,7 @@ class SharedPlaneState:
         # Only the event loop writes these three.
         self.names: dict[str, None] = {}  # nodes that sent to this one
         self.keys: dict[bytes, None] = {}  # keys (Z85) of nodes that published: ZeroMQ does not name a publisher
+        self.pulse_s = 1.0  # of the node: see ``zmesh.process.alarms``
         self.loop_turns = 0  # the event loop increments it at each pulse at least, unless a handler blocks the loop
         # The loads of agents. Each value is replaced as a whole.
         self.own_loads: Loads = ()

@@ -263,6 +263,7 @@ class OpenZmqPlanes:
             return alarms.next_pulse(now)
 
         alarms.add(count_turn)
+        self._plane_state.pulse_s = alarms.pulse_s
         self.control.start(self._bound, record)
 
     async def stop_control(self) -> None:

@@ -100,6 +100,7 @@ class IncomingConnections:
         self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
         self._all: dict[IncomingConnection, None] = {}  # in the order of their next review
         self._reviewing: asyncio.TimerHandle | None = None
+        self._plane_state, self._skipped = plane_state, 0
 
     def start(self) -> None:
         """Review the connections regularly, while there are any."""
@@ -155,7 +156,12 @@ class IncomingConnections:
         for node_id in [each for each in self.by_node if each in self.expelled]:
             for connection in self.by_node[node_id][:]:
                 connection.end()
-        for _ in range(-(-len(self._all) // REVIEWS)):
+        # Questions wake the control thread. With a slow pulse they are put together, and each is still asked in time.
+        self._skipped += 1
+        if self._skipped < min(REVIEWS, self._plane_state.pulse_s // REVIEW_S):
+            return
+        turns, self._skipped = self._skipped, 0
+        for _ in range(-(-len(self._all) * turns // REVIEWS)):
             connection = next(iter(self._all))
             del self._all[connection]
             self._all[connection] = None
