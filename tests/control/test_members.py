@@ -160,11 +160,14 @@ def test_in_a_wide_mesh_a_node_introduces_itself_to_few_and_to_others_on_need(wi
     assert (asker.kinds(away.name)[-1], asker.last(away.name).is_wide) == ("changed", True)
 
 
-@pytest.mark.slow
-def test_without_the_rule_every_node_introduces_itself_to_all(
-    wide_from_the_start: list[Node], monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def eager_routes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fixture, so that it applies before the nodes begin to join."""
     monkeypatch.setattr(PeerRoutes, "note", lambda routes, contact: routes.find(contact, is_member=True))
+
+
+@pytest.mark.slow
+def test_without_the_rule_every_node_finds_the_way_to_all(eager_routes: None, wide_from_the_start: list[Node]) -> None:
     nodes = wide_from_the_start[:12]
     wait_until_all_see_all(*nodes)
     wait_for(lambda: routes_known(nodes) == 12 * 11, "all know the way to all")
