@@ -127,6 +127,7 @@ async def test_members_here_count_as_they_join_and_leave_and_those_of_a_restarte
     assert await copies(sender) == 1
     await b.start()
     await member(b, 10)
+    await mesh.until(lambda: a.network.registry.agent(10), 3.0)  # first its predecessor is asked whether it lives
     assert await copies(sender) == 2
 
 
