@@ -38,6 +38,7 @@ from zmesh.core.membership.messages import (
     Records,
     SendToNode,
     SuspectQuery,
+    ViewNotice,
     ViewRequest,
     ViewUpdate,
     signed,
@@ -345,6 +346,13 @@ def test_a_newcomer_that_has_changed_while_it_waits_makes_no_view_of_its_own() -
     newcomer.restate(0.05, record=b"with an agent")
     (pull,) = sent(newcomer.receive(0.1, "n0", Hello(member.own, member.view.digest, len(member.view))))
     assert targets(member.receive(0.1, "joiner", pull), ViewUpdate) == []
+
+
+def test_a_member_in_a_smaller_view_of_its_own_is_told_of_the_whole_one() -> None:
+    member = late_machine()
+    (pull,) = [each for each in sent(member.receive(9.0, "n1", ViewNotice(77, 2))) if isinstance(each, ViewRequest)]
+    assert pull.digest == member.view.digest
+    assert targets(member.receive(9.1, "n1", ViewUpdate(0, 77, (member.own,), ())), ViewNotice) == ["n1"]
 
 
 def test_who_is_in_no_view_and_pulls_is_let_in_by_the_stewards() -> None:

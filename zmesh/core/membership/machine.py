@@ -423,6 +423,8 @@ class Membership:
             state.send(sender, ViewUpdate(0, 0, (), tuple(refuted)))
         if put or drop:
             self._install(put, drop, sender, message)
+        else:
+            self.exchange.note_no_news(sender, message.digest)
 
     def _on_join_refusal(self, sender: str, message: JoinRefusal) -> None:
         state = self.state

@@ -704,6 +704,15 @@ class ViewExchange:
         if not self.state.knows(digest) or self.state.age_of(digest) > LAG_S:
             self._pull(sender, digest)
 
+    def note_no_news(self, sender: str, digest: int) -> None:
+        """A requested view has nothing new, so its node lags in a view that this one never had. Tell it of this one.
+
+        In a wide view its own neighbours may be unable to: it admits no connection from members that it does not know.
+        """
+        state = self.state
+        if digest == self._pulled and sender in state.view.members:
+            state.send(sender, ViewNotice(state.view.digest, len(state.view)))
+
     def _catch_up(self, sender: str, digest: int) -> None:
         """Send the difference to a node that lags: if each knows the other's view, neither requests it."""
         state = self.state
