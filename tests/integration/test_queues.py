@@ -287,3 +287,17 @@ async def test_invalid_queues_are_refused(home: Path) -> None:
             await agent.join_group("a..b", queue=QUEUE)
         with pytest.raises(zmesh.UsageError, match="no retained messages"):
             await agent.join_group(GROUP, queue=QUEUE, last=1)
+
+
+@in_loop
+async def test_a_publisher_that_has_left_is_not_told_that_its_message_was_handled(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.node("a"), await mesh.node("b")
+        member = await b.register_agent(9, handler=lambda _message: asyncio.Event().wait())
+        await member.join_group(GROUP, queue=QUEUE)
+        await until(lambda: a.registry.queues_of(GROUP), "the queue is known")
+        receipt = await (await a.register_agent(7)).publish(GROUP, b"work")
+        await receipt.delivered(PATIENCE_S)
+        await a.leave_network()
+        with pytest.raises(zmesh.PeerLost, match="before it heard"):
+            await receipt.handled(PATIENCE_S)

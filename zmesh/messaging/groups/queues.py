@@ -254,6 +254,7 @@ class Queues:
         sent, self._sent, self._unasked, self._has_left = self._sent, {}, {}, True
         for messages in sent.values():
             for message in messages.values():
+                message.is_abandoned = True
                 self._end(message)
 
 
@@ -273,6 +274,7 @@ class QueuedMessage(Struct, eq=False):
     outbox: Outbox | None = None
     number: int = 0
     is_over: bool = False
+    is_abandoned: bool = False  # its publisher has left without hearing whether it was handled
     error: NetworkError | None = None  # with which it has ended
     news: asyncio.Event | None = None  # for those who wait: set when another member gets it, or it has ended
 
@@ -302,7 +304,8 @@ class QueuedMessage(Struct, eq=False):
             except (PeerLost, MessageFailed):
                 pass
             await news.wait()
-        await self.handled()
+        if self.error is not None:
+            raise self.error
 
     async def handled(self) -> None:
         """Wait until a member has handled the message. Raises ``MessageFailed``, ``PeerLost``."""
@@ -310,6 +313,8 @@ class QueuedMessage(Struct, eq=False):
             await self._next_news().wait()
         if self.error is not None:
             raise self.error
+        if self.is_abandoned:
+            raise PeerLost("this node has left the mesh before it heard that the message was handled")
 
 
 class QueuedDelivery:
