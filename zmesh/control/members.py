@@ -207,7 +207,7 @@ class Members:
         self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
         self.has_news = True  # whether ``review`` is needed within a second
         self._contact_at = clock()
-        self._is_alone = True  # before the present input
+        self._size = 1  # of the view before the present input
         self._was_near = True  # at any time since the last review: only then do notices wait for routes
         self._noted_view = 0  # the digest of the view whose members were recorded last
         self._revoked = self.rulings.revoked()
@@ -551,8 +551,9 @@ class Members:
 
     def _do(self, effects: Sequence[MembershipEffect]) -> None:
         members = self.machine.view.members
-        newcomer_s = self._wait_for_fellows_s() if self._is_alone and len(members) > 1 else NEWCOMER_S
-        self._is_alone = len(members) == 1
+        # A node that comes from a small view of its own has just joined too. Else both sides would wait for the other.
+        has_joined, self._size = len(members) >= 2 * self._size, len(members)
+        newcomer_s = self._wait_for_fellows_s() if has_joined else NEWCOMER_S
         for effect in effects:
             match effect:
                 case NotifyMember():
