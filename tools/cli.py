@@ -35,7 +35,7 @@ import zmesh.tools.state
 import zmesh.tools.stored
 import zmesh.tools.token  # these modules are imported for their commands
 from zmesh.config import CLIENT_SETTINGS, LISTEN, NetworkConfig
-from zmesh.errors import Refused, RequestTimeout, UnknownAgent
+from zmesh.errors import Refused, RequestTimeout, UnknownAgent, UsageError
 from zmesh.tools.audit import noted
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import (
@@ -53,6 +53,7 @@ from zmesh.tools.options import (
     GROUPS,
     ClientChoice,
     Command,
+    NodeRuns,
     Parser,
     Reports,
     add_flags,
@@ -77,19 +78,36 @@ directory; 3 refused by the mesh; 4 no node answered, or no such agent, key or j
 not completely; 130 interrupted."""
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run ``zmesh``. ``argv`` does not include the program's name. Returns the exit code."""
-    return run_program("zmesh", lambda: _main(argv))
+def main(argv: Sequence[str] | None = None, *, objection: str = "") -> int:
+    """Run ``zmesh``. ``argv`` does not include the program's name. Returns the exit code.
+
+    ``objection`` is the error of a running node that has not understood the command.
+    """
+    return run_program("zmesh", lambda: _main(argv, objection))
 
 
-def _main(argv: Sequence[str] | None) -> int:
+def _main(argv: Sequence[str] | None, objection: str) -> int:
     parsed = shell_parser().parse_args(argv)
     command: Command = parsed.chosen
     arguments = command.values(parsed)
     choice = choose(ClientChoice, (*CLIENT_SETTINGS, LISTEN), parsed)
     console = Console(sys.stdout, as_json=choice.json, lost=output_lost)
     with noted(command.name, choice, arguments):
-        return _run(command, choice, console, arguments)
+        if objection and (command.needs_node or arguments.get("durable")):
+            raise _outdated(objection)
+        try:
+            return _run(command, choice, console, arguments)
+        except NodeRuns:
+            if objection and command.in_node is not None:
+                raise _outdated(objection) from None
+            raise
+
+
+def _outdated(objection: str) -> UsageError:
+    return UsageError(
+        "this command needs the running node of this machine, which has another version of zmesh: restart that node. "
+        f"It has said: {objection}"
+    )
 
 
 def _run(command: Command, choice: ClientChoice, console: Console, arguments: dict[str, Any]) -> int:

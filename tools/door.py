@@ -2,7 +2,7 @@
 
 A node listens on a Unix socket in its own directory, and only accepts its own user. ``zmesh`` first asks there, because
 joining the mesh takes a second. If no node of the mesh is running here, or the command needs none, ``zmesh.tools.cli``
-executes it.
+executes it. It also does if the nodes find its usage wrong: they may have run since before an upgrade.
 
 Both sides send a sequence of MessagePack objects. Each is an array with a word and its contents:
 
@@ -14,7 +14,7 @@ Both sides send a sequence of MessagePack objects. Each is an array with a word 
 | ``["file", NAME]`` | requests the contents of a file, which the node may be unable to open; - is standard input |
 | ``["begin", AS_JSON, IS_ENDLESS]`` | how to print the reports, and whether the command runs until interrupted |
 | ``["elsewhere"]`` | a running node cannot execute this command, and nothing was done |
-| ``["end", CODE, ERROR]`` | the exit code, and the error |
+| ``["end", CODE, ERROR]`` | the exit code, and the error; as the first answer, it means that nothing was done |
 
 ``zmesh`` sends ``["run", WORDS, VARIABLES, DIRECTORY]``, and ``["input", BYTES]`` if requested.
 """
@@ -52,19 +52,24 @@ class NodeHasEnded(NetworkError):
     """The node that was executing a command has ended."""
 
 
+class _NotUnderstood(Exception):
+    """A node does not know a word, a flag or a setting of the command, and has done nothing."""
+
+
 # -- the client --------------------------------------------------------------------------------------------------------
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run ``zmesh``. ``argv`` does not include the program's name. Returns the exit code."""
     words = list(sys.argv[1:] if argv is None else argv)
-    code = run_program("zmesh", lambda: _asked(words))
+    objections: list[str] = []
+    code = run_program("zmesh", lambda: _asked(words, objections))
     if code != ELSEWHERE:
         return code
     with loading():
         from zmesh.tools import cli  # imports all commands
 
-    return cli.main(words)
+    return cli.main(words, objection=objections[0] if objections else "")
 
 
 # A blocked or older node must not hinder these.
@@ -72,7 +77,8 @@ NO_NODE_NEEDED: Final[tuple[list[str], ...]] = ([], ["completion"], ["backup"], 
 ELSEWHERE: Final = -1  # instead of an exit code: no running node can execute this command
 
 
-def _asked(words: list[str]) -> int:
+def _asked(words: list[str], objections: list[str]) -> int:
+    """Adds the errors of the nodes that do not understand the command to ``objections``."""
     if words[:1] == ["mcp"]:
         from zmesh.tools import assistant  # only imported for assistants
 
@@ -84,8 +90,13 @@ def _asked(words: list[str]) -> int:
     if not {"-h", "--help", "--version"}.isdisjoint(words) or words[:1] in NO_NODE_NEEDED:
         return ELSEWHERE
     with contextlib.ExitStack() as stack:
-        answers = _first_to_greet((_connect(path, stack) for path in _doors(words)), _patience_s(words))
-        return ELSEWHERE if answers is None else _ask(answers, words)
+        nodes = (_connect(path, stack) for path in _doors(words))
+        while answers := _first_to_greet(nodes, TURN_S if objections else _patience_s(words)):
+            try:
+                return _ask(answers, words)
+            except _NotUnderstood as error:
+                objections.append(str(error))
+    return ELSEWHERE
 
 
 def _connect(path: Path, stack: contextlib.ExitStack) -> _Answers | None:
@@ -180,15 +191,17 @@ def new_unpacker() -> msgpack.Unpacker:
 
 
 def _ask(answers: _Answers, words: Sequence[str]) -> int:
-    """Let the node execute the command. Returns the exit code, or ``ELSEWHERE``."""
+    """Let the node execute the command. Returns the exit code, or ``ELSEWHERE``. Raises ``_NotUnderstood``."""
     connection = answers.connection
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
+    for each in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(each) is signal.SIG_DFL:
+            signal.signal(each, signal.default_int_handler)
     variables = {name: value for name, value in os.environ.items() if name.startswith("ZMESH_")}
     line = ["run", [os.fsencode(word) for word in words], variables, str(Path.cwd())]
     _say(connection, line)
-    for kind, *contents in answers:
+    for number, (kind, *contents) in enumerate(answers):
+        if kind == "end" and contents[0] == ExitCode.USAGE and not number:
+            raise _NotUnderstood(contents[1])
         if kind == "input":
             _say(connection, ["input", sys.stdin.buffer.read()])
         elif kind == "file":

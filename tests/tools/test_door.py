@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -11,8 +12,10 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import msgpack
 import pytest
 
 from tests.tools.programs import (
@@ -178,6 +181,49 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
             assert b"does not answer" in ended.stderr
         finally:
             node.signal(signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def earlier_node(home: Path) -> Iterator[None]:
+    """The door of a node that has run since before an upgrade, and does not know the one command that it gets."""
+    door = home / "default" / "nodes" / "before-the-upgrade" / "door"
+    door.parent.mkdir()
+
+    def object_once() -> None:
+        with listener.accept()[0] as connection:
+            connection.sendall(msgpack.packb(["zmesh", 1]))
+            connection.recv(65536)
+            connection.sendall(msgpack.packb(["end", 2, "unknown argument '--new'"]))
+
+    with short_name(door) as name, socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor() as threads:
+        listener.bind(name)
+        listener.listen()
+        listener.settimeout(PATIENCE_S)
+        objected = threads.submit(object_once)
+        yield
+        objected.result()
+
+
+def test_a_command_that_one_node_does_not_know_goes_to_the_next(home: Path) -> None:
+    with earlier_node(home):
+        assert through_door("send", "4711", "hi", "--durable", home=home).returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "said"),
+    [
+        ("request echo hi", 0, "hi"),
+        ("send 4711 hi --durable", 2, "restart that node. It has said: unknown argument '--new'"),
+        ("ready", 2, "restart that node"),
+        ("jbos", 2, "did you mean 'jobs'"),
+    ],
+)
+def test_a_command_that_no_node_knows_joins_or_asks_for_a_restart(home: Path, line: str, code: int, said: str) -> None:
+    (home / "default" / "nodes" / "desk" / "door").unlink()
+    with earlier_node(home):
+        ended = through_door(*line.split(), home=home)
+    assert ended.returncode == code
+    assert said in (ended.stdout + ended.stderr).decode()
 
 
 def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
