@@ -318,7 +318,6 @@ def written_and_read_after_a_restart() -> list[bytes | None]:
             assert await users.ask("n0", b"2") == b"2"
         with simulation.partition("n4", "n5"):
             users.restart("n5")
-            await asyncio.sleep(2.5)  # in which n4 asks whether its predecessor lives
             found.append(await users.ask("n4", b"late"))
             found.append(await users.ask("n1"))
 

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -25,6 +26,7 @@ from zmesh import (
 from zmesh.core.delivery import ReceiveSession, Verdict
 from zmesh.messaging import link
 from zmesh.messaging.link import Link, LinkTable
+from zmesh.messaging.runtime import SDK
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
 from zmesh.testing.planes import DataFrame
 
@@ -357,6 +359,24 @@ def test_the_storm_finds_it_where_duplicates_are_not_dropped(monkeypatch: pytest
 
 # -- replay ------------------------------------------------------------------------------------------------------------
 
+
+def test_a_run_does_not_depend_on_whether_its_process_has_imported_a_tracer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A real node then looks for a provider at each tick. Under pytest, any other test file may have imported it."""
+
+    async def rest(*_: object) -> None:
+        await asyncio.sleep(2.0)
+
+    monkeypatch.setitem(sys.modules, SDK, ModuleType(SDK))
+    _, digest = run(rest)
+    monkeypatch.delitem(sys.modules, SDK)
+    assert run(rest)[1] == digest
+
+
+ANOTHER_PROCESS = """
+import gc, logging, numpy, opentelemetry.sdk.trace, pydantic
+gc.set_threshold(50, 2, 2)
+logging.basicConfig(level=logging.DEBUG)
+"""
 REPLAYED = """
 import asyncio
 from tests.testing.test_planes import Hearer, run
@@ -379,11 +399,11 @@ print(digest, hearer.heard)
 
 @pytest.mark.slow
 def test_a_run_is_repeated_exactly_by_another_process() -> None:
-    def shown(hash_seed: str) -> str:
-        command = [sys.executable, "-c", REPLAYED]
+    def shown(hash_seed: str, beginning: str = "") -> str:
+        command = [sys.executable, "-c", beginning + REPLAYED]
         done = subprocess.run(command, env={"PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, check=True)
         return done.stdout
 
     first = shown("1")
     assert " at 17000000" in first
-    assert first == shown("2")
+    assert first == shown("2", ANOTHER_PROCESS)

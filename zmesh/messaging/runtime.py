@@ -89,9 +89,12 @@ class NodeRuntime:
         self.alarms.start()
 
     def _look_for_tracer(self, now: float) -> float:
-        """OpenTelemetry announces no new provider. A program that has just imported its SDK is about to set one."""
+        """OpenTelemetry announces no new provider. A program that has just imported its SDK is about to set one.
+
+        That says nothing of a simulated program, which shares its process: there an import must not move any timer.
+        """
         self.tracing.review()
-        if SDK in sys.modules and not self.tracing.has_spans:
+        if SDK in sys.modules and not self.tracing.has_spans and not getattr(self.loop, "is_simulated", False):
             self._sdk_since = min(self._sdk_since, now)
             if now < self._sdk_since + PROVIDER_S:
                 return now

@@ -38,7 +38,7 @@ __tracebackhide__ = True  # pytest shows the frames of users' tests and programs
 class VirtualLoop(_Loop):
     """``clock`` tells the time, and ``failed`` is called with exceptions that nobody has handled."""
 
-    is_simulated: Final = True  # so zmesh starts no threads
+    is_simulated: Final = True  # so zmesh starts no threads, and ignores what else its process has imported
 
     def __init__(self, clock: Callable[[], float], failed: Callable[[str, BaseException | None], None]) -> None:
         self.next_number = itertools.count(1).__next__
