@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zmesh.config import NetworkConfig
-from zmesh.process.peer import PeerProcess
+from zmesh.process.system import PeerProcess
 
 DOOR: Final = "door"  # the socket's name in the directory of a node
 SILENCE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler

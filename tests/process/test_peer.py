@@ -5,7 +5,7 @@ import socket
 import struct
 from types import SimpleNamespace
 
-from zmesh.process.peer import PeerProcess
+from zmesh.process.system import PeerProcess
 
 
 def test_the_kernel_names_this_process():

@@ -14,7 +14,7 @@ import pytest
 
 import zmesh
 from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, through_door
-from zmesh.process.peer import PeerProcess
+from zmesh.process.system import PeerProcess
 from zmesh.security import Keystore, acting_user
 from zmesh.testing import inspect_node
 from zmesh.upkeep.file_service import service_address

@@ -18,13 +18,13 @@ from pathlib import Path
 import pytest
 
 from zmesh.errors import ProtocolViolation
+from zmesh.process.system import open_memory_file
 from zmesh.transport.shared_memory import (
     LARGEST_SLOT_BYTES,
     NO_SLOT,
     SLOTS,
     SharedMemoryReader,
     SharedMemoryWriter,
-    open_memory_file,
 )
 
 pytestmark = pytest.mark.computes
@@ -210,6 +210,7 @@ for module in (fcntl, os):
     for name in [name for name in dir(module) if "SEAL" in name or name.startswith(("MFD_", "memfd"))]:
         delattr(module, name)
 
+from zmesh.process.system import open_memory_file
 from zmesh.transport.shared_memory import SharedMemoryReader, SharedMemoryWriter
 from zmesh.transport.tls import ListenerContext
 

@@ -19,11 +19,11 @@ from tests.integration.meshes import in_loop
 from tests.security.diallers import CarelessDialler
 from tests.transport.ends import MIB, MOMENT_S, PATIENCE_S, End, ends, turns, until
 from zmesh.process.open_files import raise_file_limit
+from zmesh.process.system import open_memory_file
 from zmesh.security import Identity
 from zmesh.security.keys import z85_decode
 from zmesh.security.proofs import PROOF_BYTES
 from zmesh.transport.carrier import RETRY
-from zmesh.transport.shared_memory import open_memory_file
 from zmesh.transport.unix_sockets import ACCEPT_AGAIN_S, HANDSHAKE_S, LISTEN_AGAIN_S, MAGIC, WELCOME, abstract_name
 from zmesh.transport.zeromq import NoMoreFiles
 

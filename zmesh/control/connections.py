@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import ipaddress
 import itertools
-import select
 import socket
 import threading
 from collections import deque
@@ -25,6 +24,7 @@ from zmesh.control.admission import AllowList
 from zmesh.core.membership.messages import Contact, ProbeOutcome
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import ControlAddress
+from zmesh.process.system import READABLE, WRITABLE, new_poll
 from zmesh.process.threads import apart
 from zmesh.security import Identity
 from zmesh.transport.zeromq import (
@@ -42,7 +42,7 @@ from zmesh.transport.zeromq import (
     needs_files,
 )
 
-# The poll uses ``epoll`` on the sockets' descriptors. A ``zmq.Poller`` would check every socket each time: a node has
+# The poll watches the descriptors of the sockets. A ``zmq.Poller`` would check every socket each time: a node has
 # about thirty, of which usually one is ready. A ZeroMQ descriptor only reports once that the socket's state may have
 # changed. Therefore a watched socket is checked when its descriptor reports, after its callback, and when the watch
 # begins. While it is watched, only its callback may use it.
@@ -67,7 +67,7 @@ class Reactor:
     """Calls back when a socket or file descriptor is ready. Only ``call`` is safe in other threads."""
 
     def __init__(self) -> None:
-        self._epoll = select.epoll()
+        self._poll = new_poll()
         self._numbers = itertools.count()
         self._watches: dict[Watched, _WatchedSocket] = {}
         self._by_descriptor: dict[int, _WatchedSocket] = {}
@@ -76,19 +76,19 @@ class Reactor:
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
-        self._epoll.register(self._wake_reader, select.EPOLLIN)
+        self._poll.register(self._wake_reader.fileno(), READABLE)
 
     def watch(self, watched: Watched, callback: Callable[[], None], *, writable: bool = False) -> None:
         """Call back when it is readable, or with ``writable`` also when it is writable."""
         self.unwatch(watched)
         interest = IN_OR_OUT if writable else IN
         if isinstance(watched, int):
-            descriptor, bits = watched, select.EPOLLIN | (select.EPOLLOUT if writable else 0)
+            descriptor, bits = watched, READABLE | (WRITABLE if writable else 0)
         else:
-            descriptor, bits = int(watched.getsockopt(zmq.FD)), select.EPOLLIN
+            descriptor, bits = int(watched.getsockopt(zmq.FD)), READABLE
         watch = _WatchedSocket(next(self._numbers), descriptor, watched, callback, interest)
         self._watches[watched] = self._by_descriptor[descriptor] = watch
-        self._epoll.register(descriptor, bits)
+        self._poll.register(descriptor, bits)
         if not isinstance(watched, int):
             self._unsure[watch] = None
 
@@ -98,7 +98,7 @@ class Reactor:
         if watch is not None:
             del self._by_descriptor[watch.descriptor]
             self._unsure.pop(watch, None)
-            self._epoll.unregister(watch.descriptor)
+            self._poll.unregister(watch.descriptor)
 
     def drained(self, watched: Watched) -> None:
         """Save the check after a callback, which has just found that its socket has no more input."""
@@ -118,7 +118,7 @@ class Reactor:
         """Wait up to ``timeout_s``, and return the callbacks that are due."""
         ready = list(filter(_is_ready, self._unsure))
         self._unsure.clear()
-        for descriptor, _ in self._epoll.poll(0 if ready else timeout_s, MAX_READY):
+        for descriptor, _ in self._poll.poll(0 if ready else timeout_s, MAX_READY):
             watch = self._by_descriptor.get(descriptor)
             if watch is None:
                 self._drain_wake()
@@ -139,7 +139,7 @@ class Reactor:
         """Close its file descriptors."""
         self._wake_reader.close()
         self._wake_writer.close()
-        self._epoll.close()
+        self._poll.close()
 
     def _drain_wake(self) -> None:
         try:
@@ -152,7 +152,7 @@ class Reactor:
 def _is_ready(watch: _WatchedSocket) -> bool:
     """Whether the socket is readable or writable as requested.
 
-    For plain file descriptors, ``epoll`` has already decided.
+    For plain file descriptors, the poll has already decided.
     """
     if isinstance(watch.watched, int):
         return True

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import hashlib
 import logging
 import os
-import socket
 import threading
 import time
 from collections import Counter
@@ -44,6 +42,7 @@ from zmesh.process.forks import is_worker, listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
 from zmesh.process.memory import keep_freed_memory
 from zmesh.process.open_files import raise_file_limit
+from zmesh.process.system import try_lock
 from zmesh.process.threads import in_thread
 from zmesh.security import (
     RENEW_AHEAD_MS,
@@ -592,15 +591,11 @@ def _turn_to_enrol(config: NetworkConfig, is_abandoned: Callable[[], bool]) -> I
     """A server's workers all start with one join string, which admits one set of keys: the first one uses it."""
     place = hashlib.blake2b(os.fsencode(f"{config.home.absolute()} {config.join}"), digest_size=16).hexdigest()
     until = time.monotonic() + ENROL_TIMEOUT_S
-    with socket.socket(socket.AF_UNIX) as lock:  # an abstract name, since a failed enrolment leaves no file
-        while time.monotonic() < until and not is_abandoned():
-            try:
-                lock.bind(f"\0zmesh-enrol-{place}")
-                break
-            except OSError as error:
-                if error.errno != errno.EADDRINUSE:
-                    break
+    turn = None
+    with contextlib.suppress(OSError):  # without a lock, the first worker still gets in
+        while (turn := try_lock(f"zmesh-enrol-{place}")) is None and time.monotonic() < until and not is_abandoned():
             time.sleep(ENROL_LOOK_S)
+    with turn or contextlib.nullcontext():
         yield
 
 

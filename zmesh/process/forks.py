@@ -21,8 +21,9 @@ import threading
 from typing import Protocol
 from weakref import WeakSet
 
+from zmesh.process.system import is_forked, open_descriptors
+
 MDNS_PORT = 5353
-FORKED_FLAG = 0x40  # PF_FORKNOEXEC of Linux: the process runs no program of its own
 
 locked_descriptors: set[int] = set()  # of lock files
 direct_descriptors: set[int] = set()  # of Unix sockets and TLS connections to other nodes
@@ -43,14 +44,7 @@ senders: WeakSet[Sender] = WeakSet()
 def is_worker() -> bool:
     """Whether this process was forked, or started by ``multiprocessing``, as the workers of web servers are."""
     started = sys.modules.get("multiprocessing.process")
-    if started is not None and started.parent_process() is not None:
-        return True
-    try:
-        with open("/proc/self/stat", "rb") as file:
-            flags = int(file.read().rpartition(b")")[2].split()[6])
-        return bool(flags & FORKED_FLAG)
-    except (OSError, ValueError, IndexError):
-        return False
+    return (started is not None and started.parent_process() is not None) or is_forked()
 
 
 def _hold_signals() -> None:
@@ -88,7 +82,7 @@ def _reset_node_state() -> None:
 
 def _connections() -> set[int]:
     """The descriptors of the node's sockets, found by their addresses, because ZeroMQ does not reveal them."""
-    return {int(name) for name in os.listdir("/dev/fd") if _is_of_node(int(name))}
+    return set(filter(_is_of_node, open_descriptors()))
 
 
 def _is_of_node(descriptor: int) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from zmesh.process.system import trim_heap
+
 KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
 RETURN_S: Final = 60.0
 MOST_SHARE: Final = 0.001  # of the time: in a program with a huge heap, returning takes longer, and is done less often
@@ -25,10 +27,5 @@ def return_freed_memory() -> float:
     By itself glibc returns only the end of a heap. So each thread would keep what its largest burst has needed.
     """
     began = time.monotonic()
-    try:
-        import ctypes  # slow to import, and some builds of Python lack it
-
-        ctypes.CDLL(None).malloc_trim(0)
-    except (ImportError, OSError, AttributeError):
-        pass  # another C library
+    trim_heap()
     return max(RETURN_S, (time.monotonic() - began) / MOST_SHARE)

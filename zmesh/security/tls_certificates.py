@@ -37,8 +37,8 @@ class TlsCertificate(HoldsSecrets, Struct, frozen=True):
     fingerprint: bytes
 
     @classmethod
-    def generate(cls) -> TlsCertificate:
-        """Takes some 50 ms the first time, for the import. Raises ``ImportError``."""
+    def generate(cls, password: bytes = b"") -> TlsCertificate:
+        """With a password, the key is encrypted. The first call takes 50 ms, for the import. Raises ``ImportError``."""
         load("cryptography.x509")
         from cryptography import x509
         from cryptography.hazmat.primitives import hashes, serialization
@@ -57,9 +57,8 @@ class TlsCertificate(HoldsSecrets, Struct, frozen=True):
             .not_valid_after(now + LIFE)
             .sign(key, hashes.SHA256())
         )
-        secret = key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
+        encryption = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
+        secret = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption)
         return cls(
             secret + certificate.public_bytes(serialization.Encoding.PEM),
             fingerprint_of_certificate(certificate.public_bytes(serialization.Encoding.DER)),

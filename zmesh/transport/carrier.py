@@ -12,11 +12,10 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from time import clock_gettime, monotonic, time_ns
+from time import monotonic, time_ns
 from typing import Final
 
 import zmq
@@ -24,6 +23,7 @@ import zmq
 from zmesh.core.backoff import Backoff
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import FrameReceiver, Inbound, PeerAddress, SharedPlaneState, SubscriberReceiver, Subscription
+from zmesh.process.system import clock_with_sleep, has_abstract_sockets
 from zmesh.process.tasks import Tasks
 from zmesh.security.keys import fingerprint_of
 from zmesh.transport.incoming import IncomingConnections
@@ -242,9 +242,6 @@ class PeerTransport:
             self._timer = None
 
 
-CLOCK_WITH_SLEEP: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS counts sleep in the latter
-
-
 class NodeCarrier:
     """Implements ``Carrier`` with a bound ROUTER, a bound XPUB, direct connections, and a SUB for each peer.
 
@@ -274,7 +271,7 @@ class NodeCarrier:
         # Not ``loop.time``: uvloop's clock has steps of whole milliseconds, and acknowledgements are timed more finely.
         # The wall clock is in nanoseconds, because a division is cheaper than a further function call.
         self.clock: Callable[[], float] = monotonic
-        self.lease_clock: Callable[[], float] = partial(clock_gettime, CLOCK_WITH_SLEEP)
+        self.lease_clock: Callable[[], float] = clock_with_sleep()
         self.wall_ns: Callable[[], int] = time_ns
         self._loop = loop
         self._context = context
@@ -283,7 +280,8 @@ class NodeCarrier:
         self._xpub = xpub
         self._plane_state = plane_state
         self._incidents = incidents
-        self._uses_unix, self._uses_tls, self._tls_socket = uses_unix, uses_tls, tls_socket
+        self._uses_unix = uses_unix and has_abstract_sockets()
+        self._uses_tls, self._tls_socket = uses_tls, tls_socket
         self._opened: dict[str, PeerTransport] = {}  # by fingerprint
         self._tasks = Tasks(incidents)  # each transport ends its own
         self._subscribers = UnixSubscribers()

@@ -8,7 +8,6 @@ asked again regularly. When a node switches from ZeroMQ, its frames are read in 
 from __future__ import annotations
 
 import asyncio
-import select
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
@@ -19,6 +18,7 @@ import zmq
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.interfaces import FrameReceiver, SharedPlaneState
+from zmesh.process.system import has_hung_up
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
 REVIEW_S: Final = 1.0  # a tenth of all connections is reviewed each time
@@ -208,7 +208,7 @@ class IncomingConnection(ABC):
 
     def review(self) -> None:
         """Close the connection if the node is no longer admitted, or has disconnected while reading was paused."""
-        if self._waits_for and _has_hung_up(self._descriptor):
+        if self._waits_for and has_hung_up(self._descriptor):
             self.end()
         elif self.node_id:
             self._connections.questions.ask(self._public_key, self._address, self._reviewed)
@@ -276,10 +276,3 @@ class IncomingConnection(ABC):
     @abstractmethod
     def close(self) -> None:
         """Close the socket."""
-
-
-def _has_hung_up(descriptor: int) -> bool:
-    """Whether the peer has closed the connection, even if there is unread data."""
-    poll = select.poll()
-    poll.register(descriptor, select.POLLRDHUP)
-    return bool(poll.poll(0))

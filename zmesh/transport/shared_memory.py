@@ -12,8 +12,6 @@ wrongly only damages its own frames.
 from __future__ import annotations
 
 import ctypes
-import errno
-import fcntl
 import mmap
 import os
 import weakref
@@ -23,6 +21,7 @@ from functools import partial
 from typing import Final
 
 from zmesh.errors import ProtocolViolation
+from zmesh.process.system import cannot_shrink, open_memory_file, seal_size
 from zmesh.wire.limits import MAX_PART_BYTES
 
 KIB: Final = 1024
@@ -42,28 +41,6 @@ _TOTAL_BYTES: Final = _FLAGS_BYTES + sum(_SIZES)
 
 NO_SLOT: Final = -1
 
-# Linux's constants. Python lacks them if it was built for an old C library, as conda-forge's is.
-_F_ADD_SEALS: Final = 1033
-_F_GET_SEALS: Final = 1034
-_F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
-_SEALS: Final = _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
-
-
-def open_memory_file() -> int:
-    """Create a file in memory, and return its descriptor. It disappears when the last descriptor closes.
-
-    Raises ``OSError``.
-    """
-    try:
-        create = ctypes.CDLL(None, use_errno=True).memfd_create
-    except AttributeError:
-        raise OSError(errno.ENOSYS, "the C library has no memfd_create") from None
-    descriptor = int(create(b"zmesh", _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return descriptor
-
 
 class SharedMemoryWriter:
     """The sender's side of the memory."""
@@ -73,7 +50,7 @@ class SharedMemoryWriter:
         self.descriptor = open_memory_file()
         try:
             os.ftruncate(self.descriptor, _TOTAL_BYTES)
-            fcntl.fcntl(self.descriptor, _F_ADD_SEALS, _SEALS)
+            seal_size(self.descriptor)
             self._memory = memoryview(mmap.mmap(self.descriptor, _TOTAL_BYTES))
         except BaseException:
             os.close(self.descriptor)
@@ -135,11 +112,7 @@ class SharedMemoryReader:
     def __init__(self, descriptor: int) -> None:
         """Map the memory, and close the descriptor. Raises ``ProtocolViolation``, ``OSError``."""
         try:
-            try:
-                seals = fcntl.fcntl(descriptor, _F_GET_SEALS)
-            except OSError:
-                seals = 0  # this is not shared memory, but perhaps a file
-            if not seals & _F_SEAL_SHRINK or os.fstat(descriptor).st_size != _TOTAL_BYTES:
+            if not cannot_shrink(descriptor) or os.fstat(descriptor).st_size != _TOTAL_BYTES:
                 raise ProtocolViolation("malformed_frame", "shared memory that is not sealed, or of another size")
             self._mapping = mmap.mmap(descriptor, _TOTAL_BYTES)
         finally:

@@ -13,6 +13,7 @@ and is asked again regularly. docs/spec/13-tls.md has the wire format and the th
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 import struct
@@ -30,12 +31,12 @@ from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
 from zmesh.process.forks import direct_descriptors
+from zmesh.process.system import keep_alive, limit_unacknowledged, path_of_bytes, send_at_once
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread, look_up
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections
-from zmesh.transport.shared_memory import open_memory_file
 from zmesh.transport.zeromq import BLOCK_STEP, UNACKED_MS, CurveKeys
 from zmesh.wire.limits import MAX_PART_BYTES
 
@@ -69,13 +70,10 @@ RECORD_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
 READ_BYTES: Final = 256 * 1024  # at one read from the socket
 READ_ALL_BYTES: Final = 8 * 1024 * 1024  # before a frame from ZeroMQ; more than a socket's buffer can hold
 WRITE_BYTES: Final = 128 * 1024  # encrypted at one time
-_NON_BLOCKING_TCP: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 LISTENED_BYTES: Final = 1024  # a dialler only receives single bytes
 _NOTHING: Final = memoryview(b"")
 FRAMES_PER_TURN: Final = 32  # after these, the loop's other callbacks get their turn
 _TURN: Final = range(FRAMES_PER_TURN)
-
-_KEEPALIVE: Final = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 10, socket.TCP_KEEPCNT: 3}  # as for ZeroMQ
 
 
 class ListenerContext:
@@ -83,15 +81,13 @@ class ListenerContext:
 
     def __init__(self) -> None:
         """Raises ``ImportError``, ``OSError``."""
-        certificate = TlsCertificate.generate()
+        password = os.urandom(32).hex().encode()
+        certificate = TlsCertificate.generate(password)
         self.fingerprint = certificate.fingerprint
         self.tls = _context(ssl.PROTOCOL_TLS_SERVER)
         self.tls.num_tickets = 0  # no session resumption, because each connection must prove its identity
-        # Python only reads keys from files. This file is in memory, and is closed at once.
-        with open(open_memory_file(), "wb") as file:
-            file.write(certificate.pem)
-            file.flush()
-            self.tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        with path_of_bytes(certificate.pem) as path:  # Python only reads keys from files
+            self.tls.load_cert_chain(path, password=password)
 
 
 def _context(side: int) -> ssl.SSLContext:
@@ -142,11 +138,9 @@ class TlsStream:
         self._unsent = _NOTHING  # encrypted, waiting for room in the socket
         self._allowed = HANDSHAKE_BYTES  # bytes that may still be received in the handshake
         self._awaits_room = False
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKED_MS)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _KEEPALIVE.items():
-            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+        send_at_once(connection)
+        limit_unacknowledged(connection, UNACKED_MS)
+        keep_alive(connection)
         direct_descriptors.add(self.descriptor)
 
     # -- the handshake -------------------------------------------------------------------------------------------------
@@ -614,7 +608,8 @@ class TlsConnection:
         self._stream: TlsStream | None = None
         self._is_broken = self._is_closed = False
         is_ipv6 = ":" in address[0]
-        self._socket = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, _NON_BLOCKING_TCP)
+        self._socket = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET)
+        self._socket.setblocking(False)
         direct_descriptors.add(self._socket.fileno())  # the process may fork before there is a stream
         self._connecting = tasks.spawn(
             self._connect(DiallerProof(PROTOCOL, keys, listener_key), address), "tls connection"

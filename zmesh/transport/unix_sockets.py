@@ -41,7 +41,7 @@ from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import SubscriberReceiver
 from zmesh.process.forks import direct_descriptors
-from zmesh.process.peer import PeerProcess
+from zmesh.process.system import PeerProcess, abstract_address, packet_socket
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections
 from zmesh.transport.shared_memory import NO_SLOT, SharedMemoryReader, SharedMemoryWriter
@@ -77,9 +77,11 @@ MEMORY: Final = 6  # the first packet to a subscriber, with the descriptor of th
 MAX_WAITING: Final = 1024  # packets for a subscriber that does not read: it misses further ones
 
 
-def abstract_name(curve_public: bytes) -> bytes:
+def abstract_name(curve_public: bytes) -> str:
     """The socket name of the node with this key (Z85). The key is hashed, because any process can list such names."""
-    return b"\0zmesh/" + hashlib.blake2b(curve_public, digest_size=16, person=b"zmesh socket").hexdigest().encode()
+    return abstract_address(
+        "zmesh/" + hashlib.blake2b(curve_public, digest_size=16, person=b"zmesh socket").hexdigest()
+    )
 
 
 def _binding(dialler_pid: int, listener_pid: int) -> bytes:
@@ -337,7 +339,7 @@ class UnixListener:
         """Start listening. If that fails, other nodes use ZeroMQ, and this is retried."""
         listener: socket.socket | None = None
         try:
-            listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+            listener = packet_socket()
             listener.bind(abstract_name(self._keys[0]))
             listener.listen(BACKLOG)
         except OSError as error:
@@ -584,7 +586,7 @@ class UnixConnection:
         self._welcomed, self._caught_up, self._ended = welcomed, caught_up, ended
         self._take_published: Callable[[bytes], None] | None = None
         self._sends_frames = sends_frames
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        connection = packet_socket()
         try:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
             connection.connect(abstract_name(server_key))

@@ -28,7 +28,7 @@ from zmesh.messaging.durable.messages import DurableMessages
 from zmesh.model import Capability
 from zmesh.monitoring.auditor import Auditor
 from zmesh.process.forks import direct_descriptors
-from zmesh.process.peer import PeerProcess
+from zmesh.process.system import PeerProcess
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry

@@ -1,0 +1,485 @@
+"""The calls that only Linux has, each with a portable way beside it. No other module names them.
+
+Each way is chosen by what the system has, so a Linux without ``/proc`` works too. The numbers of macOS are from the
+headers of its kernel, which are named beside them. This module imports quickly, and on Windows too.
+"""
+
+# mypy: warn-unused-ignores=False, warn-unreachable=False, disable-error-code=attr-defined
+# Names that a system lacks are looked for before they are used, which type checkers do not follow.
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import select
+import selectors
+import socket
+import stat
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol
+
+_PROC: Final = Path("/proc")
+_IMPORTED_IN: Final = os.getpid()
+
+
+@cache
+def _c_function(name: str) -> Any:
+    """A function of the C library, or None if it has none of this name."""
+    try:
+        import ctypes  # slow to import, and some builds of Python lack it
+
+        return getattr(ctypes.CDLL(None, use_errno=True), name)
+    except (ImportError, OSError, AttributeError, TypeError):
+        return None
+
+
+def _c_error() -> OSError:
+    import ctypes
+
+    return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+# -- waiting for descriptors -------------------------------------------------------------------------------------------
+
+READABLE: Final = 0x1  # as EPOLLIN
+WRITABLE: Final = 0x4  # as EPOLLOUT
+
+
+class Poll(Protocol):
+    """A level-triggered poll with the methods of epoll. A descriptor is unregistered before it is closed."""
+
+    def register(self, descriptor: int, events: int, /) -> None: ...
+
+    def modify(self, descriptor: int, events: int, /) -> None: ...
+
+    def unregister(self, descriptor: int, /) -> None: ...
+
+    def poll(self, timeout_s: float, most: int, /) -> list[tuple[int, int]]:
+        """The ready descriptors with their events. A negative timeout waits for ever."""
+
+    def close(self) -> None: ...
+
+
+class _SelectorPoll:
+    """Implements ``Poll`` with the system's best selector, which is kqueue on macOS."""
+
+    def __init__(self) -> None:
+        self._selector = selectors.DefaultSelector()
+
+    def register(self, descriptor: int, events: int) -> None:
+        wanted = (selectors.EVENT_READ if events & READABLE else 0) | (
+            selectors.EVENT_WRITE if events & WRITABLE else 0
+        )
+        if wanted:  # a selector refuses to watch for nothing
+            self._selector.register(descriptor, wanted)
+
+    def modify(self, descriptor: int, events: int) -> None:
+        self.unregister(descriptor)
+        self.register(descriptor, events)
+
+    def unregister(self, descriptor: int) -> None:
+        with suppress(KeyError):  # it was watched for nothing
+            self._selector.unregister(descriptor)
+
+    def poll(self, timeout_s: float, most: int) -> list[tuple[int, int]]:
+        ready: dict[int, int] = {}  # all of them: a selector has no rotation, so the last ones would starve
+        for key, events in self._selector.select(None if timeout_s < 0 else timeout_s):
+            found = (READABLE if events & selectors.EVENT_READ else 0) | (
+                WRITABLE if events & selectors.EVENT_WRITE else 0
+            )
+            ready[key.fd] = ready.get(key.fd, 0) | found  # kqueue reports each direction by itself
+        return list(ready.items())
+
+    def close(self) -> None:
+        self._selector.close()
+
+
+def new_poll() -> Poll:
+    poll: Poll = select.epoll() if hasattr(select, "epoll") else _SelectorPoll()
+    return poll
+
+
+def wait_for_input(descriptors: Sequence[int]) -> list[int]:
+    """Block until some of the descriptors are readable, and return these. They may be terminals and files too."""
+    if sys.platform != "linux":  # the poll and the kqueue of macOS do not support terminals
+        return select.select(descriptors, (), ())[0]
+    poll = select.poll()
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poll.poll()]
+
+
+def has_hung_up(descriptor: int) -> bool:
+    """Whether the peer has closed the connection, even if there is unread data."""
+    poll = select.poll()
+    poll.register(descriptor, getattr(select, "POLLRDHUP", select.POLLHUP))  # macOS reports the end as the latter
+    return bool(poll.poll(0))
+
+
+# -- TCP ---------------------------------------------------------------------------------------------------------------
+
+_MACOS_RXT_CONNDROPTIME: Final = 0x80  # netinet/tcp.h, in seconds
+_MACOS_PERSIST_TIMEOUT: Final = 0x40  # the same, for a peer that does not read
+
+
+def _set_option(connection: Any, level: int, option: int | None, value: int) -> None:
+    """macOS refuses all options once the peer has reset the connection. The next read or write tells of that."""
+    if option is not None:
+        with suppress(OSError):
+            connection.setsockopt(level, option, value)
+
+
+def send_at_once(connection: Any) -> None:
+    """Do not hold small writes back. ``connection`` is a socket, or asyncio's stand-in for one."""
+    _set_option(connection, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+def keep_alive(connection: Any, idle_s: int = 60, interval_s: int = 10, probes: int = 3) -> None:
+    """Probe a silent connection, and end it if the peer has vanished. The defaults are those of ZeroMQ's sockets."""
+    _set_option(connection, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    idle = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
+    _set_option(connection, socket.IPPROTO_TCP, idle, idle_s)
+    _set_option(connection, socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPINTVL", None), interval_s)
+    _set_option(connection, socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPCNT", None), probes)
+
+
+def limit_unacknowledged(connection: Any, timeout_ms: int) -> None:
+    """End the connection if the peer takes none of the sent data for so long. TCP would retry for many minutes."""
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        _set_option(connection, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+    elif sys.platform == "darwin":
+        for option in (_MACOS_RXT_CONNDROPTIME, _MACOS_PERSIST_TIMEOUT):
+            _set_option(connection, socket.IPPROTO_TCP, option, math.ceil(timeout_ms / 1000))
+
+
+# -- Unix sockets ------------------------------------------------------------------------------------------------------
+
+_UCRED: Final = struct.Struct("iII")  # ids of users have no sign, and some directories give out all 32 bits
+_MACOS_SOL_LOCAL, _MACOS_LOCAL_PEERPID = 0, 2  # sys/un.h
+MAX_SOCKET_PATH_BYTES: Final = 103  # on macOS; Linux allows 107
+_SHORT_DIRECTORY: Final = "/tmp"  # the temporary directory of a user of macOS has 49 bytes
+
+
+def has_abstract_sockets() -> bool:
+    """Whether Unix sockets can have names without files, carry packets, and say who is at the other end."""
+    return sys.platform == "linux" and hasattr(socket, "SO_PEERCRED") and hasattr(socket, "SOCK_SEQPACKET")
+
+
+def abstract_address(name: str) -> str:
+    """A socket's name that needs no file, and belongs to the network namespace. See ``has_abstract_sockets``."""
+    return f"\0{name}"
+
+
+def packet_socket() -> socket.socket:
+    """A non-blocking Unix socket that keeps the limits of packets. See ``has_abstract_sockets``."""
+    made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    made.setblocking(False)
+    return made
+
+
+class PeerProcess(NamedTuple):
+    """The process at the other end of a Unix socket, as the kernel recorded it when it connected or began to listen."""
+
+    pid: int  # 0 if it runs in another container, or if the system does not say
+    uid: int
+
+    @classmethod
+    def of(cls, connection: Any) -> PeerProcess:
+        """``connection`` is a socket, or asyncio's stand-in for one.
+
+        If the system names no peers, all sockets are at a ``socket_path``, which no other user can reach.
+        """
+        if hasattr(socket, "SO_PEERCRED"):
+            pid, uid, _ = _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
+            return cls(pid, uid)
+        if (ask := _c_function("getpeereid")) is None:
+            return cls(0, os.geteuid())
+        import ctypes
+
+        user, group = ctypes.c_uint32(), ctypes.c_uint32()
+        if ask(connection.fileno(), ctypes.byref(user), ctypes.byref(group)):
+            return cls(0, -1)  # it is not connected
+        try:
+            return cls(connection.getsockopt(_MACOS_SOL_LOCAL, _MACOS_LOCAL_PEERPID), user.value)
+        except OSError:  # it has disconnected already
+            return cls(0, user.value)
+
+    @property
+    def is_ours(self) -> bool:
+        """Whether it has the same user, and a process id that is visible here."""
+        return self.uid == os.geteuid() and self.pid > 0
+
+
+@contextmanager
+def socket_path(path: Path) -> Iterator[str]:
+    """A path of the same socket that is short enough to bind or to connect. Raises ``OSError``.
+
+    If the system does not say who is at the other end, the directory must keep other users out.
+    """
+    if not hasattr(socket, "SO_PEERCRED") and _c_function("getpeereid") is None:
+        status = path.parent.stat()
+        if status.st_uid != os.geteuid() or stat.S_IMODE(status.st_mode) & 0o077:
+            raise PermissionError(errno.EACCES, "its directory is not for this user alone", str(path))
+    if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
+        yield str(path)
+    elif hasattr(os, "O_PATH") and (_PROC / "self/fd").is_dir():
+        directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            yield f"{_PROC}/self/fd/{directory}/{path.name}"
+        finally:
+            os.close(directory)
+    else:
+        import tempfile
+
+        place = _SHORT_DIRECTORY if os.access(_SHORT_DIRECTORY, os.W_OK) else None
+        with tempfile.TemporaryDirectory(prefix="zmesh-", dir=place) as private:
+            os.symlink(path.parent.absolute(), f"{private}/to")
+            yield f"{private}/to/{path.name}"
+
+
+def try_lock(name: str) -> ExitStack | None:
+    """Take a lock of this machine, which leaves no file behind. Returns None while another process holds it.
+
+    Closing the result releases the lock, and so does the end of the process. Raises ``OSError``.
+    """
+    with ExitStack() as held:
+        try:
+            if has_abstract_sockets():
+                held.enter_context(socket.socket(socket.AF_UNIX)).bind(abstract_address(name))
+            else:
+                _lock_temporary_file(name, held)
+        except OSError as error:
+            if error.errno in (errno.EADDRINUSE, errno.EAGAIN):
+                return None
+            raise
+        return held.pop_all()
+
+
+def _lock_temporary_file(name: str, held: ExitStack) -> None:
+    import fcntl
+    import tempfile
+
+    path = Path(tempfile.gettempdir(), name)
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    held.callback(os.close, descriptor)
+    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    if not os.fstat(descriptor).st_nlink:  # its last holder has removed it, and a third may hold a new one
+        raise BlockingIOError(errno.EAGAIN, "the lock has changed hands")
+    held.callback(path.unlink, missing_ok=True)
+
+
+# -- files in memory ---------------------------------------------------------------------------------------------------
+
+# Python lacks these names of Linux if it was built for an old C library, as conda-forge's is.
+_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
+_F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
+_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
+
+
+def open_memory_file() -> int:
+    """Create a file in memory, and return its descriptor. It disappears when the last descriptor closes.
+
+    Raises ``OSError``, also if the system has no such files.
+    """
+    if (create := _c_function("memfd_create")) is None:
+        raise OSError(errno.ENOSYS, "the C library has no memfd_create")
+    descriptor = int(create(b"zmesh", _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
+    if descriptor < 0:
+        raise _c_error()
+    return descriptor
+
+
+def seal_size(descriptor: int) -> None:
+    """Forbid every process to change the size of a file in memory."""
+    import fcntl
+
+    fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
+
+
+def cannot_shrink(descriptor: int) -> bool:
+    import fcntl
+
+    try:
+        return bool(fcntl.fcntl(descriptor, _F_GET_SEALS) & _F_SEAL_SHRINK)
+    except OSError:  # this is not shared memory, but perhaps a file
+        return False
+
+
+@contextmanager
+def path_of_bytes(data: bytes) -> Iterator[str]:
+    """A path at which this process can read the data. It may lead to the disk, so encrypt secrets first."""
+    with ExitStack() as stack:
+        path = ""
+        if (_PROC / "self/fd").is_dir():
+            with suppress(OSError):
+                file: Any = stack.enter_context(open(open_memory_file(), "wb"))
+                path = f"{_PROC}/self/fd/{file.fileno()}"
+        if not path:
+            import tempfile
+
+            file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="zmesh-"))
+            path = file.name
+        file.write(data)
+        file.flush()
+        yield path
+
+
+def trim_heap() -> None:
+    """Return the free pages of the heap to the system. Only glibc needs to be asked."""
+    if (trim := _c_function("malloc_trim")) is not None:
+        trim(0)
+
+
+# -- disks -------------------------------------------------------------------------------------------------------------
+
+_UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
+# For each connection to SQLite that writes, beside ``synchronous``. It changes nothing where fsync is a full sync.
+SQLITE_FULL_SYNC: Final = "PRAGMA fullfsync = ON"
+
+
+def full_sync(descriptor: int) -> None:
+    """Make a file or a directory outlast a power cut. The fsync of macOS leaves the data in the drive's cache."""
+    import fcntl
+
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:  # as on a network's file system
+                raise
+    os.fsync(descriptor)
+
+
+def allocate(descriptor: int, start: int, size: int) -> bool:
+    """Take room on the disk without writing it. Returns False if the caller must write it. Raises ``OSError``."""
+    if not hasattr(os, "posix_fallocate"):
+        return False
+    try:
+        os.posix_fallocate(descriptor, start, size)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        return False
+    return True
+
+
+def read_from_disk(descriptor: int) -> None:
+    """Ask that the next reads of a synced file come from the disk, and not from the cache."""
+    import fcntl
+
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+    elif hasattr(fcntl, "F_NOCACHE"):
+        with suppress(OSError):
+            fcntl.fcntl(descriptor, fcntl.F_NOCACHE, 1)
+
+
+# -- processes ---------------------------------------------------------------------------------------------------------
+
+_FORKED_FLAG: Final = 0x40  # PF_FORKNOEXEC of Linux: the process runs no program of its own
+_MACOS_SHORT_INFO: Final = 13  # PROC_PIDT_SHORTBSDINFO in sys/proc_info.h
+_MACOS_STATUS_AND_FLAGS: Final = struct.Struct("=12xI16xI28x")  # of ``struct proc_bsdshortinfo``
+_MACOS_STOPPED, _MACOS_HAS_EXECUTED = 4, 0x4000  # SSTOP and PROC_FLAG_EXEC
+MAX_PROBED_DESCRIPTORS: Final = 16_384  # where no directory lists the open ones: asking for so many takes 20 ms
+
+
+class _ProcessState(NamedTuple):
+    is_stopped: bool
+    is_forked: bool
+
+
+def _state_of(pid: int) -> _ProcessState | None:
+    with suppress(OSError, ValueError, IndexError):
+        fields = (
+            (_PROC / ("self" if pid == os.getpid() else str(pid)) / "stat").read_bytes().rpartition(b")")[2].split()
+        )
+        return _ProcessState(fields[0] == b"T", bool(int(fields[6]) & _FORKED_FLAG))
+    if (ask := _c_function("proc_pidinfo")) is None:
+        return None
+    import ctypes
+
+    answer = ctypes.create_string_buffer(_MACOS_STATUS_AND_FLAGS.size)
+    if ask(pid, _MACOS_SHORT_INFO, ctypes.c_uint64(0), answer, len(answer)) != len(answer):
+        return None
+    status, flags = _MACOS_STATUS_AND_FLAGS.unpack(answer.raw)
+    return _ProcessState(status == _MACOS_STOPPED, not flags & _MACOS_HAS_EXECUTED)
+
+
+def is_forked() -> bool:
+    """Whether this process is a copy of its parent, and runs no program of its own."""
+    state = _state_of(os.getpid())
+    return state.is_forked if state is not None else os.getpid() != _IMPORTED_IN
+
+
+def is_process_stopped(pid: int) -> bool:
+    """Whether a signal has stopped the process, as Ctrl-Z does. False if that cannot be seen from here."""
+    state = _state_of(pid) if pid else None
+    return state is not None and state.is_stopped
+
+
+def open_descriptors() -> list[int]:
+    """The open descriptors of this process. Some may be closed again, such as the one that has listed them."""
+    for directory in (_PROC / "self/fd", "/dev/fd"):
+        with suppress(OSError):
+            return [int(name) for name in os.listdir(directory)]
+    found = []
+    for descriptor in range(min(os.sysconf("SC_OPEN_MAX"), MAX_PROBED_DESCRIPTORS)):
+        with suppress(OSError):
+            os.get_inheritable(descriptor)
+            found.append(descriptor)
+    return found
+
+
+def is_output_of_container(status: os.stat_result) -> bool:
+    """Whether this file is the standard output of a container's first process."""
+    try:
+        return os.path.samestat(status, (_PROC / "1/fd/1").stat())
+    except OSError:
+        return False
+
+
+def clock_with_sleep() -> Callable[[], float]:
+    """A monotonic clock that goes on while the machine sleeps. ``time.monotonic`` stands still on both systems."""
+    clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # macOS counts sleep in the latter
+    return partial(time.clock_gettime, clock)
+
+
+# -- the machine and its network ---------------------------------------------------------------------------------------
+
+_ROUTE_CHANGES: Final = 0x1 | 0x10 | 0x100  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR
+_UUID_BYTES: Final = 37
+
+
+def boot_identity() -> bytes:
+    """Equal for processes that share a loopback interface, until the next boot. Empty if the system has nothing."""
+    with suppress(OSError):
+        namespace = (_PROC / "self/ns/net").stat()
+        boot = (_PROC / "sys/kernel/random/boot_id").read_bytes().strip()
+        return b"%s %d %d" % (boot, namespace.st_dev, namespace.st_ino)
+    if (ask := _c_function("sysctlbyname")) is None:
+        return b""
+    import ctypes
+
+    answer, size = ctypes.create_string_buffer(_UUID_BYTES), ctypes.c_size_t(_UUID_BYTES)
+    return b"" if ask(b"kern.bootsessionuuid", answer, ctypes.byref(size), None, ctypes.c_size_t(0)) else answer.value
+
+
+def interface_news() -> socket.socket | None:
+    """A non-blocking socket that becomes readable when a link or an address changes. None where one must poll."""
+    if not hasattr(socket, "AF_NETLINK"):
+        return None
+    with ExitStack() as stack, suppress(OSError):  # some sandboxes refuse it
+        news = stack.enter_context(socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE))
+        news.setblocking(False)
+        news.bind((0, _ROUTE_CHANGES))
+        stack.pop_all()
+        return news
+    return None
