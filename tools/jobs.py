@@ -111,7 +111,7 @@ def _row(status: JobStatus) -> list[str]:
 def _note(status: JobStatus) -> str:
     """What matters most about a job beside its state."""
     if status.obstacle:
-        return "no worker can take it"
+        return status.obstacle.partition(":")[0]
     if status.question:
         return status.question
     if status.error_type and status.state != "running":

@@ -167,6 +167,10 @@ class MinorityPartition(PeerError):
     A write may have been made. Keys with weaker levels still work (docs/state.md).
     """
 
+    def __init__(self, *args: object, lacks_room: bool = False) -> None:
+        super().__init__(*args)
+        self.lacks_room = lacks_room  # voters could not store this large write; each try hinders other strong calls
+
 
 class LockLost(PeerError):
     """A strong write has the fence of a lock that is no longer held. Nothing was written."""

@@ -108,6 +108,7 @@ class IncidentKind(enum.StrEnum):
     SHARED_WORK_NAME = "shared_work_name"  # two nodes offer periodic work of one name from different files
     RUNS_LEFT_OUT = "runs_left_out"  # runs of periodic work were skipped
     JOBS_WAITING = "jobs_waiting"  # this node waits for a job that no worker can take, or may not take jobs itself
+    JOBS_STALLED = "jobs_stalled"  # this node cannot store a step, a result or a claim of a job, and tries again
     JOB_STEPS_UNUSED = "job_steps_unused"  # a job has resumed without some recorded steps, so work may be done twice
     KEYED_FAILED = "keyed_failed"  # the factory, handler or ``stop()`` of a keyed agent has raised an error
     KEYED_HUNG = "keyed_hung"  # the handler or the ``stop()`` of a keyed agent did not end in time

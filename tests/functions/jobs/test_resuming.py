@@ -241,3 +241,56 @@ async def test_steps_are_known_by_their_arguments_in_any_order_and_children_are_
 def test_every_accepted_job_ends_once_under_every_fault():
     outcome = run_trial(draw_scenario(JobsSubject.settings, 0), JobsSubject)  # `make soak` runs more seeds
     assert not outcome.is_failure, outcome.failure
+
+
+async def filler(size: int) -> bytes:
+    return bytes(size)
+
+
+@zmesh.function(durable=True)
+async def fill(context: zmesh.Context, size: int, is_step: bool) -> bytes:
+    if is_step:
+        await context.step(filler, size)
+        await context.input("Go on?", bool)
+    return bytes(size)
+
+
+def stalled(node):
+    return [each.reason for each in node.network.problems() if each.kind == "jobs_stalled"]
+
+
+async def jobs_that_do_not_fit(mesh, is_step):
+    store, a = await nodes_of(mesh, "a")
+    jobs = [await spawn(store, fill, 100_000, is_step) for _ in range(3)]
+    store.host.disk.conditions.capacity_bytes = store.host.disk.used_bytes + 30_000
+    await serve(a, fill)
+    for job in jobs:
+        with pytest.raises(zmesh.RequestTimeout, match=r"waits for room.*cannot write on .*store"):
+            await store.call(job.result, 6.0 if job is jobs[0] else 0.1)
+    assert "cannot write on" in stalled(a)[0]
+    return store, a, jobs
+
+
+@pytest.mark.parametrize("is_step", [True, False])
+@directed
+async def test_a_job_that_does_not_fit_on_the_disk_says_so_and_goes_on_when_there_is_room(mesh, is_step):
+    store, a, jobs = await jobs_that_do_not_fit(mesh, is_step)
+    status = await store.call(jobs[0].status)
+    assert (status.state, "waits for room" in status.obstacle) == (JobState.RUNNING, True)
+    store.host.disk.conditions.capacity_bytes = None
+    for job in jobs:
+        assert not (await until(store, job, JobState.ASKING if is_step else JobState.DONE)).obstacle
+    await mesh.until(lambda: not stalled(a), 1.0)
+
+
+@directed
+async def test_jobs_that_do_not_fit_leave_the_store_to_others_and_can_be_cancelled(mesh):
+    store, a, jobs = await jobs_that_do_not_fit(mesh, is_step=False)
+    began = mesh.now
+    for _ in range(20):
+        await store.call(store.network.state.strong("other").put, b"")
+        await asyncio.sleep(0.5)
+    assert mesh.now - began < 15.0
+    for job in jobs:
+        assert await store.call(job.cancel)
+    await mesh.until(lambda: not stalled(a), 31.0)

@@ -10,8 +10,9 @@ from typing import Final
 
 from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.ledger import Ledger
+from zmesh.functions.jobs.patience import Stalls
 from zmesh.functions.jobs.run import STEP_S, Bench
-from zmesh.functions.jobs.worker import Worker
+from zmesh.functions.jobs.worker import Worker, source_of
 from zmesh.functions.parts import NodeParts
 from zmesh.functions.serving import THREADS, Server
 from zmesh.incidents import IncidentKind
@@ -36,6 +37,7 @@ class Crew:
         self._workers: dict[int, Worker] = {}  # likewise
         self._leaving: dict[Worker, asyncio.Task[None]] = {}
         self._numbers, self._suspects = count(1), asyncio.Lock()
+        self._stalls = Stalls(self._runtime.incidents)
         self._is_following = False
         self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_resting = node.coordination._place(self)
@@ -44,7 +46,7 @@ class Crew:
         """Take jobs until the function's agent is closed."""
         places = server.places or Places(THREADS, self._runtime.clock)
         attempts = self._node.config.durable_attempts
-        self._benches[agent_id] = Bench(ledger, server, places, self._tasks, attempts)
+        self._benches[agent_id] = Bench(ledger, server, places, self._tasks, self._stalls, attempts)
         with without_deadline():
             if not self._is_following:
                 self._is_following = True
@@ -69,7 +71,7 @@ class Crew:
                 return
             except NetworkError as error:
                 reason = f"this node takes no jobs of {bench.server.name}: {error}"
-                incidents.report(IncidentKind.JOBS_WAITING, source=bench.server.name, reason=reason)
+                incidents.begin(IncidentKind.JOBS_WAITING, source=source_of(bench.server.name), reason=reason)
             else:
                 continue
             finally:
@@ -85,12 +87,13 @@ class Crew:
         async for event in self._node.registry.watch():
             if event.node.is_self:
                 for agent_id in [each for each in self._benches if each not in self._node.plane.mailboxes]:
-                    del self._benches[agent_id]
                     self._end_shift(agent_id)
+                    del self._benches[agent_id]
                 self.nodes_changed()
 
     def _end_shift(self, agent_id: int) -> None:
         shift, worker = self._shifts.pop(agent_id, None), self._workers.pop(agent_id, None)
+        self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=source_of(self._benches[agent_id].server.name))
         if shift is not None and worker is not None:
             worker.stop_claiming()
             self._leaving[worker] = self._tasks.spawn(self._hand_over(worker, shift), "handing over of jobs")

@@ -107,7 +107,7 @@ class Job(Generic[R]):
                 async for record, _ in changes:
                     if record.has_ended:
                         return record
-                    obstacle = ledger.obstacle
+                    obstacle = ledger.obstacle or record.obstacle
         except TimeoutError:
             pass
         why = ledger.store.absence or ("the strong store has not answered" if record is None else obstacle)

@@ -175,8 +175,8 @@ class Ledger:
         fields = {name: getattr(record, name) for name in _PUBLIC}
         fields.update(function=self.function, id=found.key.removeprefix(self.keys.status))
         fields.update(cursor=str(found.create_revision), trace_id=record.trace.get("traceparent", "")[3:35])
-        fields["obstacle"] = "" if record.has_ended else self.obstacle
-        if fields["obstacle"] and record.state is JobState.RUNNING:
+        fields["obstacle"] = "" if record.has_ended else self.obstacle or record.obstacle
+        if self.obstacle and record.state is JobState.RUNNING:
             fields["state"] = JobState.QUEUED
         return JobStatus(**fields)
 
@@ -363,9 +363,8 @@ class Ledger:
 
 def at_rest(record: Record) -> Record:
     """A record without what only holds while a worker has the job."""
-    return replace(
-        record, worker="", is_parked=False, question="", question_id="", schema=None, complaint="", wakes_ms=0
-    )
+    record = replace(record, question="", question_id="", schema=None, complaint="")
+    return replace(record, worker="", is_parked=False, wakes_ms=0, obstacle="")
 
 
 def without_error(record: Record) -> Record:

@@ -11,12 +11,15 @@ from typing import Final, NoReturn, TypeVar
 from zmesh.core.backoff import Backoff
 from zmesh.core.strong import Delete, Get, KeyValue, ReadResult, Txn, TxnDone
 from zmesh.errors import MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
+from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.state.strong.store import StrongStore, unexpected
 
 logger = logging.getLogger("zmesh.jobs")
 ANSWER_S: Final = 5.0
 OPERATIONS: Final = 112  # in one transaction; an etcd takes somewhat fewer than the mesh's own store
 PAUSES: Final = Backoff(0.05, 0.5)  # while the store cannot be used
+ROOM_PAUSES: Final = Backoff(5.0, 30.0)  # after a write that does not fit: each try hinders all users of the store
+STALLED_S: Final = 5.0  # for which a write may fail without an incident, as during an election
 T = TypeVar("T")
 
 
@@ -29,6 +32,55 @@ async def patiently(ask: Callable[..., Awaitable[T]], *args: object) -> T:
         except MinorityPartition:
             pause_s = PAUSES.longer(pause_s)
         await asyncio.sleep(pause_s)
+
+
+class Stalls:
+    """The writes of one node's jobs that have failed. They are tried until they succeed, and are an incident."""
+
+    def __init__(self, incidents: IncidentLog) -> None:
+        self._incidents = incidents
+        self._jobs: dict[str, list[str]] = {}  # by function: the job of each write
+        self._turn = asyncio.Lock()  # of the writes that do not fit
+        self._pause_s = self._next_at = 0.0  # likewise
+
+    async def outlast(
+        self,
+        function: str,
+        job_id: str,
+        error: MinorityPartition,
+        write: Callable[[float], Awaitable[T]],
+        explain: Callable[[MinorityPartition], Awaitable[None]] | None = None,
+    ) -> T:
+        """Repeat a write that has raised ``error``. ``explain`` is called whenever it did not fit."""
+        clock, jobs = asyncio.get_running_loop().time, self._jobs.setdefault(function, [])
+        began, pause_s = clock(), 0.0
+        jobs.append(job_id)
+        try:
+            while True:
+                if error.lacks_room or clock() - began >= STALLED_S:
+                    reason = f"jobs of {function}, such as {job_id!r}, wait because they cannot be stored: {error}"
+                    self._incidents.begin(IncidentKind.JOBS_STALLED, source=function, reason=reason)
+                try:
+                    if not error.lacks_room:
+                        await asyncio.sleep(pause_s := PAUSES.longer(pause_s))
+                        return await write(ANSWER_S)
+                    if self._next_at <= clock():
+                        self._pause_s = ROOM_PAUSES.longer(self._pause_s)
+                        self._next_at = clock() + self._pause_s
+                    if explain is not None:
+                        await explain(error)
+                    async with self._turn:
+                        await asyncio.sleep(self._next_at - clock())
+                        return await write(ANSWER_S)
+                except MinorityPartition as later:
+                    error = later
+        finally:
+            jobs.remove(job_id)
+            if not jobs:
+                del self._jobs[function]
+                self._incidents.end(IncidentKind.JOBS_STALLED, source=function)
+            if not self._jobs:
+                self._pause_s = self._next_at = 0.0
 
 
 def page(done: TxnDone, index: int) -> ReadResult:

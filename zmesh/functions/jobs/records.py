@@ -53,7 +53,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     wakes_ms: int = 0  # the end of its sleep, or of the pause before a retry; else 0
     error_type: str = ""  # the class of the error that has failed it, or is retried
     error_text: str = ""  # the text of that error
-    obstacle: str = ""  # why no worker can take it, and what to do; else ""
+    obstacle: str = ""  # why no worker can take it, or its step cannot be stored, and what to do; else ""
     trace_id: str = ""  # of its OpenTelemetry trace, if it has one
     cursor: str = ""  # for ``Jobs.list(before=...)``, which goes on after this job
 

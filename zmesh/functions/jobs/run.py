@@ -19,11 +19,11 @@ from msgspec.structs import replace
 
 from zmesh.core.backoff import Backoff
 from zmesh.core.strong import KIB, Delete, Get, KeyValue, Operation, Put, Txn, TxnDone
-from zmesh.errors import InvalidArguments, MessageTooLarge, NetworkError
+from zmesh.errors import InvalidArguments, MessageTooLarge, MinorityPartition, NetworkError
 from zmesh.functions.context import Call
 from zmesh.functions.encoding import Mismatch, Reader, is_json
 from zmesh.functions.jobs.ledger import TIMELINE_STEPS, Ledger, at_rest, without_error
-from zmesh.functions.jobs.patience import OPERATIONS, delete_all, item, patiently
+from zmesh.functions.jobs.patience import ANSWER_S, OPERATIONS, Stalls, delete_all, item, patiently
 from zmesh.functions.jobs.records import JobState, JobStep, Record, StepRecord, at, checked_size, write_record
 from zmesh.functions.raising import expected_error
 from zmesh.functions.serving import Server
@@ -99,6 +99,7 @@ class Bench(NamedTuple):
     server: Server
     places: Places
     tasks: Tasks
+    stalls: Stalls
     attempts: int  # losses of its node, after which a job fails
 
 
@@ -125,6 +126,7 @@ class Run(Call):
         self._unused: dict[str, bytes] = {}  # what earlier starts have recorded, by key
         self._kept: dict[str, JobStep | None] = {}  # all keys of its data, the steps in their order
         self._data_bytes = 0
+        self._stalled, self._obstacle = 0, ""  # its writes that are tried again, and why one does not fit
         self._active = 1  # scopes in which nothing is open
         self._busy_threads = 0
         self._has_place = True
@@ -265,16 +267,47 @@ class Run(Call):
 
     async def _settle(self, *writes: Operation) -> TxnDone:
         """Make writes that end the claim. If the claim has ended before, they fail, which comes to the same."""
-        done = await patiently(self._ledger.store.transact, Txn((self._fence,), writes))
+        done = await self._transact(Txn((self._fence,), writes))
         self.is_settled = True
         if done.succeeded:
             self._ledger.latest = max(self._ledger.latest, done.revision)
         return done
 
-    async def _ask(self, call: Callable[..., Awaitable[T]], *args: object) -> T:
+    async def _transact(self, txn: Txn) -> TxnDone:
+        """Write until the store answers."""
+        try:
+            return await self._ledger.store.transact(txn, ANSWER_S)
+        except MinorityPartition as error:
+            first = error
+
+        async def again(timeout_s: float) -> TxnDone:
+            """The fence of a job that was lost or cancelled fails, which must not take the room of its writes."""
+            return await self._ledger.store.transact(replace(txn, then=()) if self.is_settled else txn, timeout_s)
+
+        self._stalled += 1
+        try:
+            return await self._bench.stalls.outlast(self._ledger.function, self.job_id, first, again, self._explain)
+        finally:
+            self._stalled -= 1
+            if self._obstacle and not self._stalled:
+                self._obstacle = ""
+                self._note_soon(0.0)
+
+    async def _explain(self, error: MinorityPartition) -> None:
+        """Put the obstacle into the status, which is small. Not by ``_tell``, whose own write may be what waits."""
+        key = self._keys.status + self.job_id
+        self._obstacle = f"it waits for room to store a step or its result: {error}"[:MAX_TEXT_CHARS]
+        shown = self._stored = replace(self._stored, obstacle=self._obstacle)  # also if the answer gets lost
+        status = Put(key, write_record(replace(shown, changed_ms=self._runtime.wall_ms())))
+        with suppress(MinorityPartition):
+            done = await self._ledger.store.transact(Txn((self._fence, at(key, self._stored_at)), (status,)), ANSWER_S)
+            if done.succeeded:
+                self._stored_at = max(self._stored_at, done.revision)
+
+    async def _ask(self, call: Awaitable[T]) -> T:
         """Use the store while the function runs. Its refusal is this worker's problem, and must not fail the job."""
         try:
-            return await patiently(call, *args)
+            return await call
         except NetworkError as error:
             self._trouble = error
             self.stop()
@@ -418,6 +451,7 @@ class Run(Call):
             state=JobState.ASKING if self._record.question_id else JobState.RUNNING,
             is_parked=not self._active,
             wakes_ms=min(self._wakes, default=0),
+            obstacle=self._obstacle,
         )
 
     async def _tell(self, *writes: Operation) -> None:
@@ -432,7 +466,7 @@ class Run(Call):
                     raise asyncio.CancelledError
                 status = Put(key, write_record(replace(wanted, changed_ms=self._runtime.wall_ms())))
                 txn = Txn((self._fence, at(key, self._stored_at)), (status, *writes), (Get(self._fence.key), Get(key)))
-                done = await self._ask(self._ledger.store.transact, txn)
+                done = await self._ask(self._transact(txn))
                 if done.succeeded:
                     self._stored, self._stored_at = wanted, done.revision
                     return
@@ -514,7 +548,7 @@ class Run(Call):
             self._forget_question()
         if writes or self._record is not record or record.trace != self._stored.trace:
             await self._tell(Put(key, value), *writes)
-        elif not (await self._ask(self._ledger.store.transact, Txn((self._fence,), (Put(key, value),)))).succeeded:
+        elif not (await self._ask(self._transact(Txn((self._fence,), (Put(key, value),))))).succeeded:
             self.lose()
             raise asyncio.CancelledError
         self._proved()
@@ -579,7 +613,7 @@ class Run(Call):
         """Wait for an answer that fits."""
         while True:
             self.bell.clear()
-            if (found := await self._ask(self._ledger.store.value, key)) is None:
+            if (found := await self._ask(patiently(self._ledger.store.value, key))) is None:
                 await self.bell.wait()
                 continue
             try:

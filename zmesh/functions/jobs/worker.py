@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from zmesh.coordinator.coordination import Processes
 from zmesh.core.strong import Get, KeyValue, LeaseGone, Put, Range, Txn
-from zmesh.errors import NetworkError
-from zmesh.functions.jobs.patience import follow, item, page, patiently
+from zmesh.errors import MinorityPartition, NetworkError
+from zmesh.functions.jobs.patience import ANSWER_S, follow, item, page, patiently
 from zmesh.functions.jobs.records import JobState, Record, at, read_record
 from zmesh.functions.jobs.run import Bench, Run
+from zmesh.incidents import IncidentKind
 
 LEASE_S: Final = 60.0  # for which an event loop may be blocked; others end the lease of a dead worker at once
 UNHEARD_S: Final = 5.0  # until a worker counts as dead whose node this one has never heard of
@@ -31,6 +32,11 @@ SUSPECT_LOSSES: Final = 2  # from then on, a job does not share its node with an
 SUSPECT_S: Final = 30.0  # for which that holds at most
 TRIM_S: Final = 3600.0
 SLICE: Final = 5000  # jobs that are filed without a turn of the loop
+
+
+def source_of(function: str) -> str:
+    """That of the incident of a node that cannot be a worker."""
+    return f"worker of {function}"
 
 
 class Worker:
@@ -121,6 +127,7 @@ class Worker:
             with suppress(LeaseGone):
                 entries = Put(keys.worker + self._name, b"", self._lease), Put(keys.entry, b"")
                 await patiently(store.transact, Txn((), entries))
+                self._ledger.runtime.incidents.end(IncidentKind.JOBS_WAITING, source=source_of(self._ledger.function))
                 while not lost.is_set():
                     self._ledger.archive.trim_soon()
                     with suppress(TimeoutError):
@@ -314,6 +321,7 @@ class Worker:
             changed_ms=self._ledger.runtime.wall_ms(),
             is_parked=False,
             wakes_ms=0,
+            obstacle="",
         )
 
     async def _be_only_suspect(self, attempt: _Attempt) -> None:
@@ -331,7 +339,11 @@ class Worker:
         if former not in ("", self._name):
             is_free.append(at(keys.worker + former, 0))
         writes, data = keys.opening(job_id, record), keys.data(record)
-        done = await patiently(self._store.transact, Txn(tuple(is_free), (Range(data), *writes), (Get(entry.key),)))
+        write = partial(self._store.transact, Txn(tuple(is_free), (Range(data), *writes), (Get(entry.key),)))
+        try:
+            done = await write(ANSWER_S)
+        except MinorityPartition as error:
+            done = await self._bench.stalls.outlast(self._ledger.function, job_id, error, write)
         claim = replace(entry, value=writes[0].value, mod_revision=done.revision) if done.succeeded else item(done, 0)
         if claim is None or claim.value != writes[0].value:  # else an attempt without an answer has succeeded
             attempt.is_held_elsewhere = claim is not None and claim.mod_revision == entry.mod_revision

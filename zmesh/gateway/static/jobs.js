@@ -18,7 +18,7 @@ const errorOf = (job) => [job.error_type, job.error_text].filter(Boolean).join("
 const progressOf = ({ fraction, text: words }) => [fraction !== null && `${Math.round(fraction * 100)} %`, words].filter(Boolean).join(": ");
 
 function stateOf(job) {
-  if (job.obstacle) return ["troubled", "no worker"];
+  if (job.obstacle) return ["troubled", job.obstacle.startsWith("no worker") ? "no worker" : "no room"];
   return job.state === "running" && job.wakes_ms ? ["queued", "sleeping"] : [job.state, job.state];
 }
 

@@ -875,7 +875,8 @@ def _no_answer(is_sent: bool) -> MinorityPartition:
 def _no_room(request: GroupRequest) -> MinorityPartition:
     names = sorted(request.failures)
     return MinorityPartition(
-        f"the strong store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}"
+        f"the strong store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}",
+        lacks_room=len(request.data) > LARGE_BYTES,
     )
 
 
