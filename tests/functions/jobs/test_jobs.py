@@ -320,6 +320,24 @@ async def test_a_full_backlog_refuses_new_jobs_and_loses_none(mesh):
 
 
 @simulated
+async def test_one_owner_leaves_room_in_the_backlog_for_others(mesh):
+    node = await serving(mesh, approve, durable_limit_bytes=4 * 16 * KIB)
+
+    def spawn(owner, job_id):
+        return node.jobs.spawn("approve", b'{"what": "tea"}', job_id=f"{owner}{job_id}", owner=owner)
+
+    for owner, share in ("anna", 9), ("ben", 4):
+        for number in range(share):
+            job = await spawn(owner, number)
+        with pytest.raises(zmesh.BacklogFull, match=f"jobs of '{owner}' fill their share"):
+            await spawn(owner, share)
+    assert not (await spawn("ben", 0)).is_new
+    await job.cancel()
+    assert (await spawn("ben", "again")).is_new
+    assert (await node.remote(approve).spawn("tea")).is_new
+
+
+@simulated
 async def test_the_oldest_ended_jobs_are_removed_whole(mesh):
     node = await serving(mesh, keep, durable_limit_bytes=4 * 256 * KIB)
     keys = []

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
 from zmesh.core.strong import KeyValue
-from zmesh.errors import NetworkError
+from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.ledger import Ledger
 from zmesh.functions.jobs.patience import follow
 from zmesh.functions.jobs.records import STATE_BY_MARK, JobCounts, JobState, JobStatus, read_record
@@ -25,6 +26,7 @@ class Board:
         self._ledger, self._tasks = ledger, ledger.runtime.tasks
         self._jobs: dict[str, KeyValue] = {}  # the oldest first
         self._index: dict[bytes | str, dict[str, None]] = {}  # keys, by the first byte of their value and by owner
+        self._open_bytes = Counter[str]()  # of the backlog, by owner
         self._revision = -1  # up to which it has all changes; -1 while it has none
         self._changed = asyncio.Event()
         self._is_used = False
@@ -54,6 +56,16 @@ class Board:
         if sum(map(len, some)) * FEW < len(self._jobs):
             items = sorted((self._jobs[key] for keys in some for key in keys), key=lambda each: -each.create_revision)
         return self._statuses((each for each in items if each.create_revision < before), state, owner)
+
+    async def check_share(self, owner: str, job_id: str | None) -> None:
+        """Raise ``BacklogFull`` if an owner has as much of the backlog as is free, so that some is left for others."""
+        ledger = self._ledger
+        room, _ = await ledger.count_room(), await self._refresh()
+        if 0 < room <= self._open_bytes[owner] and f"{ledger.keys.status}{job_id or ''}" not in self._jobs:
+            raise BacklogFull(
+                f"the unfinished jobs of {owner!r} fill their share of the room for {ledger.function}, so this one was "
+                "not stored: try again when some have ended, or cancel some"
+            )
 
     def _marks_of(self, state: JobState | None) -> tuple[bytes, ...]:
         states = (state, JobState.RUNNING) if state is JobState.QUEUED and self._ledger.obstacle else (state,)
@@ -95,14 +107,18 @@ class Board:
                 with suppress(NetworkError):  # the next reader gets it from the store
                     watching.result()
         finally:
-            self._keeping, self._jobs, self._index, self._revision = None, {}, {}, -1
+            self._keeping = None
+            self._forget()
             watching.cancel()
             await asyncio.gather(watching, return_exceptions=True)
+
+    def _forget(self) -> None:
+        self._jobs, self._index, self._open_bytes, self._revision = {}, {}, Counter(), -1
 
     async def _load(self) -> None:
         items, revision = await self._ledger.store.items(self._ledger.keys.status, self._ledger.timeout_s)
         items.sort(key=lambda each: each.create_revision)
-        self._jobs, self._index, self._revision = {}, {}, -1
+        self._forget()
         for first in range(0, len(items), SLICE):
             for each in items[first : first + SLICE]:
                 self._file(each)
@@ -120,7 +136,7 @@ class Board:
 
     def _file(self, item: KeyValue) -> None:
         if (known := self._jobs.get(item.key)) is not None:
-            for heading in _headings(known):
+            for heading in self._account(known, -1):
                 del self._index[heading][item.key]
                 if not self._index[heading]:
                     del self._index[heading]
@@ -128,10 +144,16 @@ class Board:
             self._jobs.pop(item.key, None)
             return
         self._jobs[item.key] = item
-        for heading in _headings(item):
+        for heading in self._account(item, +1):
             self._index.setdefault(heading, {})[item.key] = None
 
-
-def _headings(item: KeyValue) -> tuple[bytes | str, ...]:
-    record = read_record(item.value) if b"owner" in item.value else None
-    return (item.value[:1], record.owner) if record is not None and record.owner else (item.value[:1],)
+    def _account(self, item: KeyValue, change: int) -> tuple[bytes | str, ...]:
+        """Add a job to the bytes of its owner, or take it off. Returns its headings in the index."""
+        record = read_record(item.value) if b"owner" in item.value else None
+        if record is None or not record.owner:
+            return (item.value[:1],)
+        if not record.has_ended:
+            self._open_bytes[record.owner] += change << record.weight
+            if not self._open_bytes[record.owner]:
+                del self._open_bytes[record.owner]
+        return item.value[:1], record.owner

@@ -70,6 +70,7 @@ class Ledger:
         self.timeout_s = runtime.patient(ANSWER_S)
         self.latest = 0  # the revision of the last change of a status that this node has made or seen
         self._tasks, self._limit_bytes = runtime.tasks, limit_bytes // BACKLOG_SHARE
+        self._room_bytes = self._limit_bytes  # of the backlog, when it was last counted
         self._below: dict[int, int] = {}  # by weight: a spawn needs a count of jobs that is lower than this
         self._waiters: dict[str, dict[_Waiter, None]] = {}  # by the key of a status
         self._feeding: asyncio.Task[None] | None = None
@@ -118,17 +119,33 @@ class Ledger:
 
     def _grant(self, weight: int, counts: Sequence[KeyValue]) -> None:
         """Counts only grow. So spawners need no common sum, which would make them take turns."""
-        versions = {each.key: each.version for each in counts}
-        ins = {each: versions.get(self.keys.count("in", each), 0) for each in range(LEAST_WEIGHT, MOST_WEIGHT + 1)}
-        waiting = {each: ins[each] - versions.get(self.keys.count("out", each), 0) for each in ins}
-        room = (self._limit_bytes - sum(number << each for each, number in waiting.items())) >> weight
+        ins, waiting = self._count(counts)
+        room = self._room_bytes >> weight
         if room <= 0:
             raise BacklogFull(
-                f"{self.function} has {sum(waiting.values()):,} unfinished jobs, which fill the {self._limit_bytes:,} "
+                f"{self.function} has {waiting:,} unfinished jobs, which fill the {self._limit_bytes:,} "
                 "bytes for them, so this one was not stored: try again later, start more workers, or raise "
                 "durable_limit_bytes"
             )
         self._below[weight] = ins[weight] + max(1, room // GRANT_SHARE)
+
+    def _count(self, counts: Sequence[KeyValue]) -> tuple[dict[int, int], int]:
+        """Note the free room. Returns how many jobs of each weight there have been, and how many are unfinished."""
+        versions = {each.key: each.version for each in counts}
+        ins = {each: versions.get(self.keys.count("in", each), 0) for each in range(LEAST_WEIGHT, MOST_WEIGHT + 1)}
+        waiting = {each: ins[each] - versions.get(self.keys.count("out", each), 0) for each in ins}
+        self._room_bytes = self._limit_bytes - sum(number << each for each, number in waiting.items())
+        return ins, sum(waiting.values())
+
+    @property
+    def is_half_full(self) -> bool:
+        """Whether the backlog was, when it was last counted."""
+        return 2 * self._room_bytes <= self._limit_bytes
+
+    async def count_room(self) -> int:
+        """The free bytes of the backlog."""
+        self._count(page(await self.store.read((Range(self.keys.counts),), self.timeout_s), 0).items)
+        return self._room_bytes
 
     # -- reading -------------------------------------------------------------------------------------------------------
 

@@ -62,7 +62,8 @@ class Jobs:
     ) -> Job[Any]:
         """``Remote.spawn`` with arguments that are a JSON object or a MessagePack map; with ``job_id``, ``spawn_as``.
 
-        ``owner`` and ``tags`` are stored in its status, for programs that spawn jobs for others.
+        ``owner`` and ``tags`` are stored in its status, for programs that spawn jobs for others. An owner may fill
+        only as much of the backlog as stays free.
         """
         check_durable_name(function)
         tags = dict(tags or {})
@@ -98,6 +99,8 @@ class Jobs:
             values = arguments if is_json(arguments) else read_untyped(arguments)
             job_id = scope.next_key(write_in_order(("spawn", function, values)))
         ledger = await self._ledger_of(function)
+        if owner and ledger.is_half_full:
+            await self._board(function).check_share(owner, job_id)
         with self._runtime.tracing.work(f"spawn {function}"):
             return await ledger.spawn(job_id, arguments, owner, tags)
 
