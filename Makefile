@@ -60,6 +60,7 @@ system-packages:
 	@export PATH="$$PATH:/usr/sbin:/sbin"; \
 	missing=(); \
 	command -v ip >/dev/null || missing+=(iproute2); \
+	command -v nft >/dev/null || missing+=(nftables); \
 	command -v curl >/dev/null || missing+=(curl); \
 	command -v chromium >/dev/null || missing+=(chromium); \
 	command -v dnsmasq >/dev/null || missing+=(dnsmasq-base); \

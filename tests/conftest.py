@@ -27,7 +27,7 @@ from zmq.utils import garbage
 from perf._servers import release_ports
 from tests.run import COMPUTING
 
-pytest_plugins = ["tests.namespaces", "tests.strangers"]
+pytest_plugins = ["tests.namespaces", "tests.routers", "tests.strangers"]
 
 GRACE_S = 5.0
 POLL_S = 0.01

@@ -17,7 +17,7 @@ from functools import partial
 
 import pytest
 
-__all__ = ["Machine", "MachineFactory", "make_machines", "namespaces"]
+__all__ = ["Machine", "MachineFactory", "make_bridge", "make_machine", "make_machines", "namespaces"]
 
 NO_CARD = "02:00:00:00:00:01"
 _numbers = itertools.count()
@@ -46,12 +46,11 @@ class Machine:
 
     LINK = "mesh0"
 
-    def __init__(self, bridge: str, number: int, *, ipv4: bool, ipv6: bool) -> None:
+    def __init__(self, bridge: str, number: int, *, ipv4: str | None, ipv6: str | None) -> None:
         self.name = f"{bridge}-{number}"
         self._bridge = bridge
-        self._plug = f"{bridge}p{number}"
-        self.ipv4 = f"10.97.0.{number}" if ipv4 else None
-        self.ipv6 = f"fd97::{number}" if ipv6 else None
+        self._plug = f"plug{number}"
+        self.ipv4, self.ipv6 = ipv4, ipv6
 
     def run_ip(self, *arguments: str) -> None:
         """Run ``ip`` inside."""
@@ -78,17 +77,33 @@ class Machine:
         _ip("-n", self._bridge, "link", "add", self._plug, "type", "veth", *inside)
         self.reconnect()
 
+    @staticmethod
+    def plug_in(plug: str, bridge: str) -> None:
+        """Connect the end of a cable that is in the bridge's namespace."""
+        _ip("-n", bridge, "link", "set", plug, "master", "bridge0", "up")
+
+    def move(self, bridge: str, ipv4: str) -> None:
+        """Plug the machine into another bridge, with this address in place of its old one."""
+        self.run_ip("addr", "flush", "dev", self.LINK)
+        _ip("-n", self._bridge, "link", "set", self._plug, "netns", bridge)
+        self._bridge, self.ipv4 = bridge, ipv4
+        self.reconnect()
+        self.link_up()
+
     def isolate(self) -> None:
         """Cut the machine off as a failed switch does: its link stays up, but nothing passes."""
         _ip("-n", self._bridge, "link", "set", self._plug, "nomaster")
 
     def reconnect(self) -> None:
         """Undo ``isolate``."""
-        _ip("-n", self._bridge, "link", "set", self._plug, "master", "bridge0", "up")
+        self.plug_in(self._plug, self._bridge)
 
     def deafen(self, other: Machine) -> None:
         """Lose all that this machine sends to the other one, which goes to a card that is not there."""
-        self.run_ip("neigh", "replace", str(other.ipv4), "lladdr", NO_CARD, "nud", "permanent", "dev", self.LINK)
+        self.lose_packets_for(str(other.ipv4))
+
+    def lose_packets_for(self, address: str) -> None:
+        self.run_ip("neigh", "replace", address, "lladdr", NO_CARD, "nud", "permanent", "dev", self.LINK)
 
     def reach(self, other: Machine) -> None:
         """Undo ``deafen``."""
@@ -112,7 +127,8 @@ class Machine:
 MachineFactory = Callable[..., list[Machine]]
 
 
-def _make_machine(stack: ExitStack, bridge: str, number: int, *, ipv4: bool, ipv6: bool) -> Machine:
+def make_machine(stack: ExitStack, bridge: str, number: int, *, ipv4: str | None, ipv6: str | None) -> Machine:
+    """A machine on this bridge, with these addresses. No other machine there may have its ``number``."""
     machine = Machine(bridge, number, ipv4=ipv4, ipv6=ipv6)
     _ip("netns", "add", machine.name)
     stack.callback(_ip, "netns", "delete", machine.name)
@@ -122,7 +138,7 @@ def _make_machine(stack: ExitStack, bridge: str, number: int, *, ipv4: bool, ipv
     return machine
 
 
-def _make_bridge(stack: ExitStack) -> str:
+def make_bridge(stack: ExitStack) -> str:
     """The shared link: a bridge in a namespace of its own, so that nothing of this machine's own network changes."""
     name = f"zm{os.getpid()}x{next(_numbers)}"
     _ip("netns", "add", name)
@@ -135,8 +151,11 @@ def _make_bridge(stack: ExitStack) -> str:
 
 def make_machines(stack: ExitStack, count: int, *, ipv4: bool = True, ipv6: bool = True) -> list[Machine]:
     """Machines on one link, which end with the stack."""
-    bridge = _make_bridge(stack)
-    return [_make_machine(stack, bridge, number, ipv4=ipv4, ipv6=ipv6) for number in range(1, count + 1)]
+    bridge = make_bridge(stack)
+    return [
+        make_machine(stack, bridge, n, ipv4=f"10.97.0.{n}" if ipv4 else None, ipv6=f"fd97::{n}" if ipv6 else None)
+        for n in range(1, count + 1)
+    ]
 
 
 def _why_impossible() -> str | None:
