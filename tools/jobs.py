@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
@@ -11,7 +12,7 @@ import msgspec
 
 import zmesh
 from zmesh.config import nearest
-from zmesh.errors import HandlerFailed, PeerError, RequestTimeout, UsageError, WrongJobState
+from zmesh.errors import HandlerFailed, MinorityPartition, PeerError, RequestTimeout, UsageError, WrongJobState
 from zmesh.gateway.jobs import OutsiderJob, OutsiderJobs
 from zmesh.model import clean
 from zmesh.tools.commands import CommandContext
@@ -30,6 +31,7 @@ PAGE: Final = 1000  # jobs that are read at once
 SHORT_S: Final = 100.0  # a longer step is shown in hours, minutes and seconds
 NOTE_CHARACTERS: Final = 60  # of a question or an error in a list
 ANSWER: Final = "answer"
+AGAIN_S: Final = 0.5  # between two searches for a job, while the strong store cannot be used
 
 
 def _state(word: str) -> str:
@@ -198,9 +200,18 @@ def _is_bool(schema: Schema) -> bool:
 
 @network_command("jobs result", "wait for the end of a job, and print its result as 'zmesh call' does", JOB, FUNCTION)
 async def result(context: CommandContext, job_id: str, function: str | None) -> Reports:
-    job = await _job(context, job_id, function)
+    clock = asyncio.get_running_loop().time
+    deadline, left_s = clock() + context.timeout_s, context.timeout_s
+    while True:  # as ``Job.result`` does, it waits for a store that cannot be used
+        try:
+            job = await _job(context, job_id, function)
+            break
+        except MinorityPartition:
+            if (left_s := round(deadline - clock() - AGAIN_S, 1)) <= 0:
+                raise
+        await asyncio.sleep(AGAIN_S)
     try:
-        data = await job.result_json(context.timeout_s)
+        data = await job.result_json(left_s)
     except RequestTimeout as error:
         raise RequestTimeout(f"{error} ('zmesh jobs result --timeout SECONDS' can wait longer)") from None
     except HandlerFailed as error:

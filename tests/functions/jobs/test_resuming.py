@@ -10,6 +10,8 @@ from tests.subjects.jobs import JobsSubject
 from tests.testing.directed import directed
 from zmesh import JobState
 from zmesh.testing import Rule, draw_scenario, run_trial
+from zmesh.tools.commands import CommandContext
+from zmesh.tools.jobs import result as result_command
 
 pytestmark = pytest.mark.computes
 
@@ -294,3 +296,20 @@ async def test_jobs_that_do_not_fit_leave_the_store_to_others_and_can_be_cancell
     for job in jobs:
         assert await store.call(job.cancel)
     await mesh.until(lambda: not stalled(a), 31.0)
+
+
+@directed
+async def test_the_command_for_a_result_waits_for_a_store_that_is_away(mesh):
+    store, a = await nodes_of(mesh, "a")
+    await serve(a, fill)
+    job = await spawn(a, fill, 0, False)
+    await a.call(job.result)
+    await store.leave()
+    await mesh.until(lambda: any(each.kind == "strong_store_absent" for each in a.network.problems()), 20.0)
+    context = CommandContext(a.network, 30.0, print, agent=await a.agent(1))
+    reports = result_command(context, job.id, None)
+    printed = a.call(anext, reports)
+    await asyncio.sleep(1.0)
+    await store.start()
+    assert (await printed).event == "result"
+    await a.call(reports.aclose)
