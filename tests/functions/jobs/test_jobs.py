@@ -1,6 +1,7 @@
 """Jobs as callers see them, in the simulator: spawning, results, questions, cancelling, lists and limits."""
 
 import asyncio
+import contextlib
 import dataclasses
 import itertools
 import json
@@ -360,3 +361,17 @@ async def test_a_waiter_is_told_when_its_node_leaves(mesh):
     await node.leave_network()
     with pytest.raises((zmesh.NotJoined, zmesh.PeerLost)):
         await waiting
+
+
+@simulated
+async def test_a_wait_misses_no_end_that_has_come_since_its_first_look(mesh):
+    node = await serving(mesh, approve)
+    job, other = [await node.remote(approve).spawn(what) for what in ("tea", "milk")]
+    await until(job, JobState.ASKING)  # the watch outlasts this
+    ledger = await job._ledger_of(job.function)
+    seen = await ledger.look(job.id, 1.0)
+    await job.cancel()
+    await other.cancel()
+    await asyncio.sleep(0.1)
+    async with contextlib.aclosing(ledger.changes(job.id, seen)) as changes:
+        assert (await anext(changes))[0].state is JobState.CANCELLED

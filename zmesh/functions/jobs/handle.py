@@ -9,11 +9,10 @@ from typing import Any, Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
-from zmesh.core.strong import Get, KeyValue
 from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob
 from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
-from zmesh.functions.jobs.ledger import Ledger
-from zmesh.functions.jobs.patience import item, patiently
+from zmesh.functions.jobs.ledger import Ledger, Look
+from zmesh.functions.jobs.patience import patiently
 from zmesh.functions.jobs.records import JobState, JobStatus, JobStep, Record, checked_id, checked_size
 from zmesh.functions.jobs.run import current_scope
 from zmesh.functions.raising import Classes, own_error
@@ -77,14 +76,15 @@ class Job(Generic[R]):
     async def _outcome(self, timeout_s: float | None) -> bytes:
         check_timeout(timeout_s)
         ledger, scope = await self._ledger_of(self.function), current_scope()
-        began, record, result = ledger.store.clock(), None, None
+        began, seen = ledger.store.clock(), None
         with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
-            record, result = await self._look(ledger, min(ledger.timeout_s, max(LOOK_S, timeout_s or 0.0)))
-        if record is None or not record.has_ended:
+            seen = await ledger.look(self.id, min(ledger.timeout_s, max(LOOK_S, timeout_s or 0.0)))
+        if seen is not None and seen.record.has_ended:
+            record, result = seen.record, seen.result
+        else:
             async with nullcontext() if scope is None else scope.run.aside(scope):
-                record = await self._end(ledger, record, timeout_s, began)
-            if record.state is JobState.DONE:
-                _, result = await patiently(self._look, ledger)
+                record = await self._end(ledger, seen, timeout_s, began)
+            result = (await patiently(ledger.look, self.id)).result if record.state is JobState.DONE else None
         if record.state is JobState.CANCELLED:
             raise JobCancelled(f"the job {self.id!r} of {self.function} was cancelled")
         if record.state is JobState.FAILED:
@@ -93,17 +93,11 @@ class Job(Generic[R]):
             raise UnknownJob(f"the job {self.id!r} of {self.function} is done, and has just been removed as too old")
         return result.value
 
-    async def _look(self, ledger: Ledger, timeout_s: float) -> tuple[Record, KeyValue | None]:
-        done = await ledger.store.read(
-            (Get(ledger.keys.status + self.id), Get(ledger.keys.result + self.id)), timeout_s
-        )
-        return ledger.checked(self.id, item(done, 0))[0], item(done, 1)
-
-    async def _end(self, ledger: Ledger, record: Record | None, timeout_s: float | None, began: float) -> Record:
+    async def _end(self, ledger: Ledger, seen: Look | None, timeout_s: float | None, began: float) -> Record:
         left_s = None if timeout_s is None else began + timeout_s - ledger.store.clock()
-        obstacle = ""
+        record, obstacle = None if seen is None else seen.record, ""
         try:
-            async with asyncio.timeout(left_s), aclosing(ledger.changes(self.id)) as changes:
+            async with asyncio.timeout(left_s), aclosing(ledger.changes(self.id, seen)) as changes:
                 async for record, _ in changes:
                     if record.has_ended:
                         return record

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
-from typing import Final
+from math import inf
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -50,6 +51,15 @@ TIMELINE_STEPS: Final = 100
 _PUBLIC: Final = JobStatus.__struct_fields__
 
 
+class Look(NamedTuple):
+    """A job at one revision of the store."""
+
+    record: Record
+    status: KeyValue
+    result: KeyValue | None
+    revision: int
+
+
 class _Waiter:
     """The news for one reader of one job."""
 
@@ -75,6 +85,7 @@ class Ledger:
         self._waiters: dict[str, dict[_Waiter, None]] = {}  # by the key of a status
         self._feeding: asyncio.Task[None] | None = None
         self._is_fed = False  # changes are watched
+        self._fed_until = inf  # the revision of the watch's last change, once it has had one
         self._failure: NetworkError | None = None  # that has ended the watch
         self._workers: frozenset[str] = frozenset()  # as of the last read
 
@@ -156,6 +167,11 @@ class Ledger:
         self._note_workers(page(done, 1).items)
         return self.checked(job_id, item(done, 0))
 
+    async def look(self, job_id: str, timeout_s: float) -> Look:
+        """Raises ``UnknownJob``."""
+        done = await self.store.read((Get(self.keys.status + job_id), Get(self.keys.result + job_id)), timeout_s)
+        return Look(*self.checked(job_id, item(done, 0)), item(done, 1), done.revision)
+
     def checked(self, job_id: str, found: KeyValue | None) -> tuple[Record, KeyValue]:
         if found is None or (record := read_record(found.value)) is None:
             raise UnknownJob(
@@ -185,7 +201,7 @@ class Ledger:
             return ""
         return (
             f"no worker takes jobs of {self.function!r}: start one with 'zmesh-node --agent MODULE'. If one runs, it "
-            "is drained, its function is not marked durable=True, or the policy does not let it offer that"
+            "is drained or cut off, its function is not marked durable=True, or the policy does not let it offer that"
         )
 
     def status_of(self, record: Record, found: KeyValue) -> JobStatus:
@@ -214,13 +230,16 @@ class Ledger:
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
-    async def changes(self, job_id: str) -> AsyncGenerator[tuple[Record, KeyValue]]:
+    async def changes(self, job_id: str, seen: Look | None = None) -> AsyncGenerator[tuple[Record, KeyValue]]:
         """A job now, and again whenever it or ``obstacle`` may have changed. It waits out outages of the store.
 
         A slow reader gets the latest state. All readers share one watch, since the store limits the watches of a node.
+        ``seen`` saves the first read, unless the watch has passed a later change on already.
         """
         with self._waiting(self.keys.status + job_id) as waiter:
             revision, last = 0, None
+            if seen is not None and self._is_fed and self._fed_until <= seen.revision and self._workers:
+                waiter.must_read, revision, last = False, seen.status.mod_revision, (seen.record, seen.status)
             while True:
                 await waiter.bell.wait()
                 waiter.bell.clear()
@@ -287,7 +306,7 @@ class Ledger:
             incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
 
     async def _begin_anew(self) -> None:
-        self._is_fed = True
+        self._is_fed, self._fed_until = True, inf
         self._ring_all(must_read=True)
 
     def _ring_all(self, *, must_read: bool = False) -> None:
@@ -298,6 +317,7 @@ class Ledger:
 
     def _take(self, news: Sequence[KeyValue]) -> None:
         for each in news:
+            self._fed_until = each.mod_revision
             for waiter in self._waiters.get(each.key, ()):
                 waiter.item = each
                 waiter.must_read |= not self._workers  # a job that moves may have found its first worker
