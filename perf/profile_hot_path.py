@@ -25,9 +25,10 @@ from throughput import ONE_WAY, run_one_way
 
 from zmesh.core.delivery import ReceiveSession, SendSession
 from zmesh.messaging.agent import Agent
+from zmesh.messaging.batches import Batch
 from zmesh.messaging.handlers import EagerStarter
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailbox import DEFAULT_LIMIT, Batch, Mailbox, MailboxLimits, ParkedBytes, RunningHandlers
+from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox, MailboxLimits, ParkedBytes, RunningHandlers
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
 from zmesh.messaging.tracing import Tracing
 from zmesh.model import AgentMessage, MessagePriority, MessageType, Overflow, now_ms

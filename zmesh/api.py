@@ -49,7 +49,7 @@ from zmesh.lazy import find
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.messages import StoredDeadLetters, once
-from zmesh.messaging.groups.publishing import Retention
+from zmesh.messaging.groups.retentions import Retention
 from zmesh.messaging.handlers import resumable
 from zmesh.messaging.requester import RequestOptions
 from zmesh.messaging.requests import without_deadline

@@ -47,7 +47,7 @@ from zmesh.lazy import load
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.delivery_status import Receipt
-from zmesh.messaging.groups.publishing import Retention
+from zmesh.messaging.groups.retentions import Retention
 from zmesh.messaging.handlers import Handler
 from zmesh.messaging.mailbox import DEFAULT_LIMIT
 from zmesh.messaging.routing import RouteInfo

@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 
 from tests.integration.meshes import until
 from zmesh.incidents import IncidentLog
+from zmesh.messaging.batches import Batch
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.local import LocalOutbox
-from zmesh.messaging.mailbox import Batch, Mailboxes
+from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.requests import Requests
 from zmesh.messaging.runtime import NodeRuntime

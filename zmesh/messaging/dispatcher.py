@@ -12,10 +12,11 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from zmesh.core.life import LossCause
 from zmesh.errors import NetworkError, PeerLost, Refused
+from zmesh.messaging.batches import FREE, Batch, Creditor
 from zmesh.messaging.delivery_status import DeliveryStatus
 from zmesh.messaging.gate import ABOUT_REQUESTS, MessageGate
 from zmesh.messaging.losses import Undeliverable
-from zmesh.messaging.mailbox import FREE, Batch, Creditor, Mailboxes
+from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import (
     FullMailboxes,
     Outbox,

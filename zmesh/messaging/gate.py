@@ -14,8 +14,9 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zmesh.core.life import LossCause
+from zmesh.messaging.batches import Creditor
 from zmesh.messaging.losses import Undeliverable
-from zmesh.messaging.mailbox import UNKNOWN_S, Creditor
+from zmesh.messaging.mailbox import UNKNOWN_S
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.requests import REFUSED
 from zmesh.messaging.runtime import NodeRuntime

@@ -13,17 +13,16 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from copy import copy
 from functools import partial
 from math import inf
-from operator import length_hint
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
 from zmesh.core.life import LossCause, MailboxPressure, PriorityQueue, SenderPace
 from zmesh.errors import HandledElsewhere, PeerLost
 from zmesh.incidents import IncidentKind
+from zmesh.messaging.batches import FREE, Batch, Creditor, WaitingBatches
 from zmesh.messaging.failures import AgentFailures
 from zmesh.messaging.handlers import (
     CANCELLED,
@@ -47,8 +46,7 @@ from zmesh.messaging.losses import Losses
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, ResponseOptions
 from zmesh.messaging.requests import DEADLINE, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, TraceHeaders, Tracing
-from zmesh.messaging.waiting import WaitingBatches
+from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 from zmesh.model import AgentMessage, Overflow
 from zmesh.process.alarms import Alarms
 from zmesh.security.access import explain_refusal, explain_refused_message
@@ -67,7 +65,6 @@ PARKED_WINDOWS: Final = 4  # per link: several agents may be slow at once, while
 # thousand at once would outlive the garbage collector's young generations, which doubles their cost.
 STARTS_IN_TURN: Final = 48
 START_S: Final = 20e-6  # about the time to start one
-LIST_ITERATOR: Final[type] = type(iter(list[None]()))  # it knows how many are left
 BLOCK, DROP_OLDEST, FAIL = Overflow.BLOCK, Overflow.DROP_OLDEST, Overflow.FAIL
 
 
@@ -577,118 +574,6 @@ class Mailbox:
             self._wake_reader()
 
 
-class Batch(msgspec.Struct, eq=False, gc=False):
-    """Messages of one run on their way to one agent.
-
-    Each message uses ``share`` bytes of credit, which ``creditor`` gets back. Answers go to ``answers_to``, which is
-    None unless these are requests.
-    """
-
-    messages: Iterator[ReceivedMessage]
-    left: int
-    creditor: Creditor
-    answers_to: Outbox | None
-    share: int
-    deadline: float | None  # by the plane's clock
-    is_durable: bool = False  # a reader is done with such a message when it asks for the next one
-    origin: Origin | None = None  # the session that the messages come from
-    first: int = 0  # the number of the first message in that session
-    end: int = 0  # the number after the last
-    priority: int = 1
-    parked: bool = False  # its credit was given back, and it counts in the ``ParkedBytes``
-    cancelled: dict[int, None] | None = None  # requests that were given up before a handler had begun
-    is_stream: bool = False  # these requests are for streams
-    response_options: dict[int, ResponseOptions] | None = None  # by request
-    is_of_link: bool = False  # its credit is that of a link, which all agents of this node share
-    trace: TraceHeaders | None = None  # the headers of all its messages, ``NO_TRACE`` or ``OWN_TRACES``; None: unknown
-    lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
-    agent_id: int = 0  # in whose backlog it waits
-
-    def cancel(self, numbers: dict[int, None]) -> int:
-        """Mark the requests of this batch that are among ``numbers`` as cancelled. Returns how many of them wait."""
-        own = range(self.first, self.end)
-        fewer, others = (own, numbers) if len(own) < len(numbers) else (numbers, own)
-        if mine := [number for number in fewer if number in others]:
-            self.cancelled = (self.cancelled or {}) | dict.fromkeys(mine)
-        return sum(number >= self.end - self.left for number in mine)
-
-    def response_options_of(self, number: int) -> ResponseOptions:
-        if self.response_options is None:
-            self.response_options = {}
-        return self.response_options.setdefault(number, ResponseOptions())
-
-    def is_wanted(self, message: ReceivedMessage) -> bool:
-        return self.lost is None and (self.cancelled is None or message._number not in self.cancelled)
-
-    def is_useless(self, now: float) -> bool:
-        """Whether all messages that are left have expired, or are requests that nobody waits for."""
-        if self.lost is not None or (self.deadline is not None and now > self.deadline):
-            return True
-        cancelled = self.cancelled
-        return cancelled is not None and all(number in cancelled for number in range(self.end - self.left, self.end))
-
-    def rest(self) -> Batch:
-        """A batch with the remaining messages. Like this one it holds credit, or counts as parked."""
-        return copy(self)
-
-    def take_alone(self, message: ReceivedMessage) -> None:
-        """Make the next loop over ``messages`` yield only ``message``, which was taken out; the one after, the rest."""
-        rest = self.messages
-
-        def alone() -> Iterator[ReceivedMessage]:
-            self.messages = rest
-            yield message
-
-        self.messages = alone()
-
-    def take_each(self, prepare: Callable[[ReceivedMessage], None]) -> None:
-        """Make the next loop over ``messages``, and no other, call ``prepare`` with each before it gets it."""
-        rest = self.messages
-
-        def prepared() -> Iterator[ReceivedMessage]:
-            self.messages = rest
-            for message in rest:
-                prepare(message)
-                yield message
-
-        self.messages = prepared()
-
-    def drop(self, count: int, *, from_its_end: bool) -> list[ReceivedMessage]:
-        """Take ``count`` messages out, from the end or from the beginning."""
-        rest = list(self.messages)
-        self.left = len(rest) - count
-        if from_its_end:
-            self.end -= count
-            self.messages, dropped = iter(rest[: self.left]), rest[self.left :]
-        else:
-            dropped, self.messages = rest[:count], iter(rest[count:])
-        return dropped
-
-    def count_left(self) -> int:
-        """Count the messages that are left, and keep them."""
-        if type(self.messages) is not LIST_ITERATOR:
-            self.messages = iter(list(self.messages))
-        self.left = length_hint(self.messages)
-        return self.left
-
-
-class Creditor(Protocol):
-    """The grantor of the credit that messages use while they wait or are handled."""
-
-    def release(self, size: int) -> None:
-        """Take ``size`` bytes of credit back."""
-
-
-class NoCredit:
-    """The creditor of messages that use no credit: retained ones of this node, and those from its journal."""
-
-    def release(self, size: int) -> None:
-        """Do nothing."""
-
-
-FREE: Final = NoCredit()  # nobody waits for an agent that would rather lose messages
-
-
 class Backlog:
     """Messages that wait in one mailbox, by priority. Its limit ignores durable ones, which the journal limits."""
 
@@ -698,7 +583,7 @@ class Backlog:
         terms: MailboxLimits,
         failures: FailureReporter,
         queue: PriorityQueue[Batch],
-        waiting: WaitingBatches[Batch],
+        waiting: WaitingBatches,
     ) -> None:
         self._agent_id, self._waiting = agent_id, waiting
         self._overflow = terms.overflow
@@ -1102,7 +987,7 @@ class RunningHandlers:
         self.starter, self.alarms = starter, alarms
         self.clock = clock
         self._mailboxes = mailboxes
-        self.waiting: WaitingBatches[Batch] = WaitingBatches()  # for their handlers to begin, or to be read
+        self.waiting = WaitingBatches()  # for their handlers to begin, or to be read
         self.starting: Mailbox | None = None  # the last that has begun to call handlers
         self.unlisted: dict[RunningHandler, None] = {}  # of plain messages, until somebody looks one up: few do
         self._running: dict[RunningHandler, None] = {}  # in order: a simulation repeats itself

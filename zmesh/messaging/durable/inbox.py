@@ -36,10 +36,11 @@ from zmesh.core.durable import (
 from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, ProtocolViolation, Refused
 from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.messaging.batches import Batch, NoCredit
 from zmesh.messaging.durable.outbox import CACHED_BYTES, GATHER_S, RETRY_S, MeshView, on_clock, read_payloads
 from zmesh.messaging.durable.posts import PostNotes
 from zmesh.messaging.handlers import CANCEL_PATIENCE_S
-from zmesh.messaging.mailbox import Batch, Mailboxes, NoCredit
+from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, ReceivedMessage, Route
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.process.alarms import earliest

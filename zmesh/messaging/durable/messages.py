@@ -20,13 +20,13 @@ from zmesh.core.life import LossCause
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.messaging.arguments import check_agent_id, check_destination, check_terms, checked_letters
+from zmesh.messaging.batches import Creditor
 from zmesh.messaging.data_plane import DataPlane
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.durable.inbox import DurableInbox, size_of
 from zmesh.messaging.durable.outbox import DurableOutbox, MeshView, new_epoch, resent_run, text_of, withheld_run
 from zmesh.messaging.durable.posts import PostNotes
 from zmesh.messaging.durable.takeover import JobTakeover, WaitingMessages
-from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.message_reports import is_durable_id, report_with
 from zmesh.messaging.outbox import Outbox
 from zmesh.model import AgentMessage, Capability, MessagePriority, MessageState, MessageType, message_sources

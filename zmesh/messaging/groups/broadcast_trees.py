@@ -32,11 +32,11 @@ from zmesh.core.plumtree import (
 )
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.interfaces import Seal
+from zmesh.messaging.batches import Creditor
 from zmesh.messaging.dispatcher import RecordDispatcher
 from zmesh.messaging.groups.laggards import Claim
 from zmesh.messaging.groups.members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.link import Link, LinkTable
-from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.process.alarms import PULSE_S, earliest

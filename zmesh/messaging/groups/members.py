@@ -24,8 +24,9 @@ from zmesh.core.broadcast import (
 )
 from zmesh.core.life import LossCause
 from zmesh.errors import Refused
+from zmesh.messaging.batches import FREE, Batch, Creditor
 from zmesh.messaging.groups.laggards import GroupSource, Laggards
-from zmesh.messaging.mailbox import FREE, Batch, Creditor, Mailbox
+from zmesh.messaging.mailbox import Mailbox
 from zmesh.messaging.outbox import (
     PRIORITIES,
     Origin,

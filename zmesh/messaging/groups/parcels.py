@@ -15,8 +15,8 @@ from zmesh.core.broadcast import ROOM_WINDOWS, LargeFrame
 from zmesh.core.life import LossCause
 from zmesh.errors import PeerLost
 from zmesh.incidents import IncidentKind
+from zmesh.messaging.batches import Creditor
 from zmesh.messaging.link import Link, LinkTable
-from zmesh.messaging.mailbox import Creditor
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessagePriority

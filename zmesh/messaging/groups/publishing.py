@@ -21,19 +21,17 @@ from contextlib import suppress
 from math import inf
 from typing import Final, Protocol
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.core.broadcast import (
     TAIL_WAIT,
     PastTopic,
-    RetainedRecords,
     is_pattern,
     name_error,
 )
 from zmesh.core.life import LossCause
 from zmesh.core.membership.messages import MAX_QUEUES, NodeRecord
-from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, UsageError
+from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import PeerAddress, Seal
 from zmesh.messaging.arguments import (
@@ -62,7 +60,7 @@ from zmesh.messaging.groups.members import (
 from zmesh.messaging.groups.newest import NewestSubscribers
 from zmesh.messaging.groups.parcels import LargeMessages, Parcels
 from zmesh.messaging.groups.queues import QueuedDelivery, Queues
-from zmesh.messaging.groups.retentions import Declarations
+from zmesh.messaging.groups.retentions import Declarations, Retention
 from zmesh.messaging.groups.subscriptions import Subscriptions, TopicFeed
 from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.viewers import Viewers
@@ -99,34 +97,6 @@ LOOK_S: Final = 0.05  # between two looks at reminders and repeated requests, wh
 PAUSE_S: Final = 0.002  # a publisher that never has to wait lets the loop run this often, if viewers depend on that
 PAUSE_TURNS: Final = 4  # to read their requests, choose a round, start its task, and send it
 QUEUED_BYTES: Final = 512  # of a message to a queue, beside its payload: the group's name and the key
-
-MAX_LAST: Final = 1_000_000
-MAX_LIMIT_BYTES: Final = 1 << 30
-MAX_KEYS: Final = 1_000_000
-
-
-class Retention(Struct, frozen=True, kw_only=True):
-    """Keeps the last ``last`` messages of each key, in each group separately. Messages without a key count as one key.
-
-    So ``Retention()`` keeps the last value of each key, and ``Retention(last=100)`` the last hundred messages if they
-    have no keys. Beyond ``limit_bytes`` (payload, key and 200 bytes for each message) or ``max_keys`` keys, the oldest
-    messages are dropped, and counted as ``retained_evicted``. The messages are kept in memory, and are lost when the
-    node stops. Raises ``ConfigurationError``.
-    """
-
-    last: int = 1  # messages of each key
-    limit_bytes: int = 4 * 1024 * 1024  # for each group
-    max_keys: int = 10_000  # in each group
-
-    def __post_init__(self) -> None:
-        for name, most in (("last", MAX_LAST), ("limit_bytes", MAX_LIMIT_BYTES), ("max_keys", MAX_KEYS)):
-            value = getattr(self, name)
-            if type(value) is not int or not 1 <= value <= most:
-                raise ConfigurationError(f"{name}={value!r} of a Retention is not an integer from 1 to {most}")
-
-    def new_records(self) -> RetainedRecords:
-        """An empty store with these limits."""
-        return RetainedRecords(self.last, self.limit_bytes, self.max_keys)
 
 
 class GroupMember(Protocol):

@@ -1,13 +1,43 @@
-"""``Declarations``: what is declared for names and patterns of groups. The last one that matches a name counts."""
+"""``Retention``, and ``Declarations``: which one holds for a group. The last name or pattern that matches counts."""
 
 from __future__ import annotations
 
 from itertools import count
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
-from zmesh.core.broadcast import ONE, REST, PatternIndex, is_pattern
+from msgspec import Struct
+
+from zmesh.core.broadcast import ONE, REST, PatternIndex, RetainedRecords, is_pattern
+from zmesh.errors import ConfigurationError
 
 T = TypeVar("T")
+MAX_LAST: Final = 1_000_000
+MAX_LIMIT_BYTES: Final = 1 << 30
+MAX_KEYS: Final = 1_000_000
+
+
+class Retention(Struct, frozen=True, kw_only=True):
+    """Keeps the last ``last`` messages of each key, in each group separately. Messages without a key count as one key.
+
+    So ``Retention()`` keeps the last value of each key, and ``Retention(last=100)`` the last hundred messages if they
+    have no keys. Beyond ``limit_bytes`` (payload, key and 200 bytes for each message) or ``max_keys`` keys, the oldest
+    messages are dropped, and counted as ``retained_evicted``. The messages are kept in memory, and are lost when the
+    node stops. Raises ``ConfigurationError``.
+    """
+
+    last: int = 1  # messages of each key
+    limit_bytes: int = 4 * 1024 * 1024  # for each group
+    max_keys: int = 10_000  # in each group
+
+    def __post_init__(self) -> None:
+        for name, most in (("last", MAX_LAST), ("limit_bytes", MAX_LIMIT_BYTES), ("max_keys", MAX_KEYS)):
+            value = getattr(self, name)
+            if type(value) is not int or not 1 <= value <= most:
+                raise ConfigurationError(f"{name}={value!r} of a Retention is not an integer from 1 to {most}")
+
+    def new_records(self) -> RetainedRecords:
+        """An empty store with these limits."""
+        return RetainedRecords(self.last, self.limit_bytes, self.max_keys)
 
 
 class Declarations(Generic[T]):

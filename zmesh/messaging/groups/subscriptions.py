@@ -32,6 +32,7 @@ from zmesh.core.life import LossCause
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import PeerAddress, Subscription
+from zmesh.messaging.batches import Batch
 from zmesh.messaging.groups.laggards import Claim
 from zmesh.messaging.groups.members import (
     BROADCAST_TOPIC,
@@ -51,7 +52,7 @@ from zmesh.messaging.groups.members import (
 from zmesh.messaging.groups.parcels import Parcels
 from zmesh.messaging.groups.viewers import Viewers
 from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import Batch, Mailboxes
+from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import (
     Origin,
     from_origin,

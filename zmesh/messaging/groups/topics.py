@@ -36,6 +36,7 @@ from zmesh.core.life import LossCause
 from zmesh.errors import NetworkError, UsageError
 from zmesh.incidents import IncidentKind
 from zmesh.interfaces import Outlet
+from zmesh.messaging.batches import NoCredit
 from zmesh.messaging.delivery_status import Receipt
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.laggards import Claim
@@ -53,7 +54,7 @@ from zmesh.messaging.groups.members import (
 from zmesh.messaging.groups.newest import NewestSubscribers
 from zmesh.messaging.groups.parcels import LargeMessages, Parcels
 from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import Mailboxes, NoCredit
+from zmesh.messaging.mailbox import Mailboxes
 from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import MessageType

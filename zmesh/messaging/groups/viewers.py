@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from zmesh.core.broadcast import PatternIndex, Record, matches
 from zmesh.core.life import PRIORITIES, SHARE, LossCause
 from zmesh.errors import ProtocolViolation
+from zmesh.messaging.batches import Batch
 from zmesh.messaging.groups.members import (
     UNKNOWN_S,
     LocalMembers,
@@ -41,7 +42,7 @@ from zmesh.messaging.groups.newest import (
     subject_of,
 )
 from zmesh.messaging.groups.parcels import Parcels
-from zmesh.messaging.mailbox import Batch, Mailbox, Mailboxes
+from zmesh.messaging.mailbox import Mailbox, Mailboxes
 from zmesh.messaging.outbox import HIGH, Origin, of_trace, retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE
