@@ -167,9 +167,7 @@ class MinorityPartition(PeerError):
     A write may have been made. Keys with weaker levels still work (docs/state.md).
     """
 
-    def __init__(self, *args: object, lacks_room: bool = False) -> None:
-        super().__init__(*args)
-        self.lacks_room = lacks_room  # voters could not store this large write; each try hinders other strong calls
+    lacks_room: bool = False  # voters could not store this large write; each try hinders other strong calls
 
 
 class LockLost(PeerError):

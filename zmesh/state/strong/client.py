@@ -874,10 +874,11 @@ def _no_answer(is_sent: bool) -> MinorityPartition:
 
 def _no_room(request: GroupRequest) -> MinorityPartition:
     names = sorted(request.failures)
-    return MinorityPartition(
-        f"the strong store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}",
-        lacks_room=len(request.data) > LARGE_BYTES,
+    error = MinorityPartition(
+        f"the strong store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}"
     )
+    error.lacks_room = len(request.data) > LARGE_BYTES
+    return error
 
 
 def _fail_for_want_of_a_leader(request: GroupRequest) -> None:
