@@ -198,18 +198,22 @@ def _is_bool(schema: Schema) -> bool:
     return schema.get("type") == "boolean"
 
 
-@network_command("jobs result", "wait for the end of a job, and print its result as 'zmesh call' does", JOB, FUNCTION)
-async def result(context: CommandContext, job_id: str, function: str | None) -> Reports:
+async def _job_in_time(context: CommandContext, job_id: str, function: str | None) -> tuple[OutsiderJob, float]:
+    """Wait for a store that cannot be used, as ``Job.result`` does. Also returns what is left of the timeout."""
     clock = asyncio.get_running_loop().time
     deadline, left_s = clock() + context.timeout_s, context.timeout_s
-    while True:  # as ``Job.result`` does, it waits for a store that cannot be used
+    while True:
         try:
-            job = await _job(context, job_id, function)
-            break
+            return await _job(context, job_id, function), left_s
         except MinorityPartition:
             if (left_s := round(deadline - clock() - AGAIN_S, 1)) <= 0:
                 raise
         await asyncio.sleep(AGAIN_S)
+
+
+@network_command("jobs result", "wait for the end of a job, and print its result as 'zmesh call' does", JOB, FUNCTION)
+async def result(context: CommandContext, job_id: str, function: str | None) -> Reports:
+    job, left_s = await _job_in_time(context, job_id, function)
     try:
         data = await job.result_json(left_s)
     except RequestTimeout as error:
