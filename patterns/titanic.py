@@ -58,6 +58,7 @@ from zmesh.patterns.majordomo import (
     encode_service,
 )
 from zmesh.patterns.paranoid_pirate import WorkerMachine
+from zmesh.process.system import SQLITE_FULL_SYNC
 from zmesh.process.threads import in_thread
 
 WEEK_S: Final = 7 * 24 * 3600.0
@@ -541,6 +542,7 @@ class TitanicStore:
         try:
             for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL"):
                 self._file.execute(f"PRAGMA {pragma}")
+            self._file.execute(SQLITE_FULL_SYNC)
             room_bytes = path.stat().st_size + shutil.disk_usage(path.parent).free - SPARE_BYTES
             self._file.execute(f"PRAGMA max_page_count={max(min(max_file_bytes, room_bytes) // PAGE_BYTES, 1)}")
             self._file.execute(_SCHEMA)

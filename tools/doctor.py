@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import resource
 import shutil
 from collections import Counter
@@ -17,6 +16,7 @@ import zmesh
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.errors import JournalError, NetworkError, UsageError
 from zmesh.model import NodeStatus
+from zmesh.process.system import open_descriptors
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
 from zmesh.tools.door_socket import silent_node
@@ -335,7 +335,7 @@ def local_findings(directory: str) -> list[Finding]:
     free = shutil.disk_usage(directory).free
     has_room, disk = free >= LEAST_DISK_BYTES, f"{free // 1024**2:,} MB are free in {directory}"
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    spare = limit - len(os.listdir("/proc/self/fd"))
+    spare = limit - len(open_descriptors())
     has_files, files = spare >= SPARE_FILES, f"{spare:,} more files and connections can be opened"
     return [
         Finding(has_room, disk, "" if has_room else "make room: nodes keep messages there"),

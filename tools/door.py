@@ -36,8 +36,9 @@ import msgspec
 
 from zmesh.config import COMMON_SETTINGS, PLAIN_SETTINGS, NetworkConfig, chosen_elsewhere
 from zmesh.errors import ConfigurationError, NetworkError
+from zmesh.process.system import socket_path
 from zmesh.tools.console import Console, ExitCode, Report, complain, output_lost, read_input, run_program
-from zmesh.tools.door_socket import DOOR, is_of_this_user, is_stopped, short_name
+from zmesh.tools.door_socket import DOOR, is_of_this_user, is_stopped
 from zmesh.tools.loading import loading
 
 VERSION: Final = 1
@@ -102,7 +103,7 @@ def _asked(words: list[str], objections: list[str]) -> int:
 def _connect(path: Path, stack: contextlib.ExitStack) -> _Answers | None:
     """Connect to a node of this user, until the stack ends. Returns None if none listens there."""
     connection = stack.enter_context(socket.socket(socket.AF_UNIX))
-    with contextlib.suppress(OSError), short_name(path) as name:
+    with contextlib.suppress(OSError), socket_path(path) as name:
         connection.settimeout(TURN_S)
         connection.connect(name)
         if is_of_this_user(connection):

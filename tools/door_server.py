@@ -19,12 +19,13 @@ import msgspec
 from zmesh.config import CLIENT_SETTINGS, LISTEN, user_path
 from zmesh.errors import NetworkError
 from zmesh.gateway.rights import Permit
+from zmesh.process.system import socket_path
 from zmesh.tools.audit import noted_beside_loop
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import ExitCode, NoSuchMessage, Report, error_lines, exit_code_of
 from zmesh.tools.door import READ_BYTES, VERSION, new_unpacker
-from zmesh.tools.door_socket import door_of, is_of_this_user, short_name
+from zmesh.tools.door_socket import door_of, is_of_this_user
 from zmesh.tools.options import ClientChoice, Command, NodeRuns, choose
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ def _listen(path: Path) -> socket.socket:
     path.unlink(missing_ok=True)  # left by a killed process
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        with short_name(path) as name:
+        with socket_path(path) as name:
             listener.bind(name)
             os.chmod(name, 0o600)
     except BaseException:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from zmesh.config import NetworkConfig
-from zmesh.process.system import PeerProcess
+from zmesh.process.system import PeerProcess, is_process_stopped, socket_path
 
 DOOR: Final = "door"  # the socket's name in the directory of a node
 SILENCE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler
@@ -21,16 +19,6 @@ def door_of(config: NetworkConfig, node_id: str) -> Path:
     return config.home / config.mesh_name / "nodes" / node_id.replace("/", "+") / DOOR
 
 
-@contextlib.contextmanager
-def short_name(path: Path) -> Iterator[str]:
-    """Another path of the same socket, short enough for the 107 bytes that Linux allows."""
-    directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield f"/proc/self/fd/{directory}/{path.name}"
-    finally:
-        os.close(directory)
-
-
 def silent_node(config: NetworkConfig) -> str:
     """Which running node of this machine does not answer, as words for the user; empty if there is none."""
     from zmesh.security import Keystore  # slow to import, and needed only here
@@ -38,7 +26,7 @@ def silent_node(config: NetworkConfig) -> str:
     keystore = Keystore(config.home, config.mesh_name)
     for node in keystore.running() if keystore.exists() else ():
         try:
-            with short_name(door_of(config, node.node_id)) as name, socket.socket(socket.AF_UNIX) as connection:
+            with socket_path(door_of(config, node.node_id)) as name, socket.socket(socket.AF_UNIX) as connection:
                 connection.settimeout(SILENCE_S)
                 connection.connect(name)
                 connection.recv(1)
@@ -56,8 +44,4 @@ def is_of_this_user(connection: Any) -> bool:
 
 def is_stopped(connection: Any) -> bool:
     """Whether a signal has stopped the process at the other end, as Ctrl-Z does."""
-    try:
-        status = Path(f"/proc/{PeerProcess.of(connection).pid}/status").read_bytes()
-    except OSError:  # it runs in another container
-        return False
-    return b"\nState:\tT" in status
+    return is_process_stopped(PeerProcess.of(connection).pid)

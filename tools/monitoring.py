@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import platform
 import resource
 import time
@@ -20,6 +19,7 @@ from zmesh.config import nearest
 from zmesh.errors import NetworkError, UsageError
 from zmesh.incidents import IncidentLog
 from zmesh.model import Capability, NodeStatus, now_ms
+from zmesh.process.system import open_descriptors
 from zmesh.process.tasks import Tasks
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
@@ -264,7 +264,7 @@ async def report(context: CommandContext) -> Reports:
     content = {
         "time": clock_time(now_ms()),
         "versions": {"zmesh": __version__, "python": platform.python_version(), "system": platform.platform()},
-        "open_files": {"now": len(os.listdir("/proc/self/fd")), "limit": limit},
+        "open_files": {"now": len(open_descriptors()), "limit": limit},
         "node": network.info(),
         "config": {name: str(value) for name, value in config.items() if value is not None},
         "members": network.registry.nodes(),

@@ -25,6 +25,7 @@ from zmesh.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_addre
 from zmesh.errors import InvitationError, NetworkError, UsageError
 from zmesh.gateway.rights import Permit
 from zmesh.model import AgentMessage, MeshStatus, now_ms
+from zmesh.process.system import abstract_address, is_output_of_container
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Console, ExitCode, Incomplete, Report, logging_to, output_lost, read_input, run_program
 from zmesh.tools.door_server import open_door
@@ -206,7 +207,7 @@ def tell_systemd(state: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notice, contextlib.suppress(OSError):
-            notice.sendto(state.encode(), "\0" + address[1:] if address[0] == "@" else address)
+            notice.sendto(state.encode(), abstract_address(address[1:]) if address[0] == "@" else address)
 
 
 def _is_service() -> bool:
@@ -214,10 +215,7 @@ def _is_service() -> bool:
     output = os.fstat(1)
     if os.environ.get("JOURNAL_STREAM") == f"{output.st_dev}:{output.st_ino}":
         return True
-    try:
-        return os.path.samestat(output, os.stat("/proc/1/fd/1"))  # the container's output, which others cannot see
-    except OSError:
-        return False
+    return is_output_of_container(output)
 
 
 def _server_settings(choice: NodeChoice) -> ServerSettings | None:

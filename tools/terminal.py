@@ -7,7 +7,6 @@ import codecs
 import contextlib
 import os
 import re
-import select
 import signal
 import termios
 import threading
@@ -18,6 +17,7 @@ from types import FrameType
 from typing import Any, TextIO, TypeVar
 
 from zmesh.process.forks import handled_signals
+from zmesh.process.system import wait_for_input
 from zmesh.tools.console import Console, ExitCode
 
 # -- the typed line ----------------------------------------------------------------------------------------------------
@@ -203,10 +203,7 @@ def reading(descriptor: int, receive: Callable[[bytes], None]) -> Iterator[None]
 
 def _read(descriptor: int, wake: int) -> bytes | None:
     """Read the next bytes. Returns ``b""`` at the end, and None when woken to stop."""
-    poll = select.poll()
-    poll.register(descriptor, select.POLLIN)
-    poll.register(wake, select.POLLIN)
-    if any(ready == wake for ready, _ in poll.poll()):
+    if wake in wait_for_input((descriptor, wake)):
         return None
     try:
         return os.read(descriptor, READ_BYTES)

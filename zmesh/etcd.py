@@ -32,6 +32,7 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.process.loop import LoopThread, outcome
+from zmesh.process.system import keep_alive
 from zmesh.process.threads import look_up
 
 # -- requests to the members of the cluster ----------------------------------------------------------------------------
@@ -48,7 +49,7 @@ ELECTION_S: Final = 3.0  # without a leader, before requests fail: most election
 FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured anew
 RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 bytes that etcd reads first
 # A watch sends nothing. Without these probes, a firewall may forget its connection, and it would wait for ever.
-PROBES: Final = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+PROBES: Final = {"idle_s": 10, "interval_s": 5, "probes": 3}
 NEVER: Final = float("-inf")
 OK: Final = 200
 CANCELLED: Final = 1  # in gRPC
@@ -61,10 +62,7 @@ def _probe(response: aiohttp.ClientResponse) -> None:
     """Let the system find out when the connection of a silent stream is gone."""
     transport = response.connection.transport if response.connection is not None else None
     if transport is not None and (connection := transport.get_extra_info("socket")) is not None:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in PROBES.items():
-            if hasattr(socket, name):
-                connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        keep_alive(connection, **PROBES)
 
 
 def _said(reasons: Reasons) -> str:

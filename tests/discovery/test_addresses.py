@@ -107,7 +107,7 @@ def test_of_too_many_addresses_each_real_network_keeps_one() -> None:
 
 def test_a_machine_with_many_addresses_announces_no_more_than_peers_accept(monkeypatch) -> None:
     found = [(f"10.0.0.{each}", "eth0") for each in range(30)]
-    monkeypatch.setattr("zmesh.discovery.addresses.list_addresses", lambda: found)
+    monkeypatch.setattr("zmesh.discovery.addresses.list_addresses", lambda **_: found)
     assert len(advertised_hosts("*")) == 16
 
 
@@ -149,11 +149,6 @@ def test_processes_of_one_machine_share_its_id() -> None:
 def test_a_namespace_is_another_machine(namespaces: MachineFactory) -> None:
     (machine,) = namespaces(1)
     assert _machine_id_in("ip", "netns", "exec", machine.name) != machine_id()
-
-
-def test_without_proc_the_id_is_random_rather_than_shared(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(addresses, "BOOT_ID", tmp_path / "missing")
-    assert addresses.read_machine_id() != addresses.read_machine_id()
 
 
 def test_a_change_of_address_is_seen(namespaces: MachineFactory) -> None:

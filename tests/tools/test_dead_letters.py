@@ -239,9 +239,8 @@ def test_a_program_lets_no_other_user_at_its_files(filled: Path, monkeypatch: py
     async def ask() -> None:
         async with zmesh.AgentNetwork(config_of(filled, node_id="desk")) as network:
             monkeypatch.setattr(PeerProcess, "of", lambda connection: PeerProcess(1, os.geteuid() + 1))
-            reader, writer = await asyncio.open_unix_connection(
-                service_address(filled / "default/nodes/desk", os.getpid())
-            )
+            with service_address(filled / "default/nodes/desk", os.getpid()) as address:
+                reader, writer = await asyncio.open_unix_connection(address)
             assert await reader.read(1) == b""
             writer.close()
             assert inspect_node(network).incidents_of("refused_unix_connection")

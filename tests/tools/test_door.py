@@ -31,7 +31,7 @@ from tests.tools.programs import (
     start_node,
     through_door,
 )
-from zmesh.tools.door_socket import short_name
+from zmesh.process.system import socket_path
 
 VARYING = ("time_ms", "last_heartbeat", "message_id", "wall_ms", "connection")
 
@@ -195,7 +195,7 @@ def earlier_node(home: Path) -> Iterator[None]:
             connection.recv(65536)
             connection.sendall(msgpack.packb(["end", 2, "unknown argument '--new'"]))
 
-    with short_name(door) as name, socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor() as threads:
+    with socket_path(door) as name, socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor() as threads:
         listener.bind(name)
         listener.listen()
         listener.settimeout(PATIENCE_S)
@@ -230,7 +230,7 @@ def test_a_node_that_hangs_hides_no_other(tmp_path: Path) -> None:
     with node_here(tmp_path, "--name", "desk"), socket.socket(socket.AF_UNIX) as hanging:
         door = tmp_path / "default" / "nodes" / "asked-first" / "door"
         door.parent.mkdir()
-        with short_name(door) as name:
+        with socket_path(door) as name:
             hanging.bind(name)
         hanging.listen()
         assert through_door("ready", home=tmp_path).returncode == 0
@@ -241,7 +241,7 @@ def test_a_node_that_is_busy_is_waited_for(tmp_path: Path) -> None:
     """Else the command would join by itself, and say that no node runs."""
     door = tmp_path / "default" / "nodes" / "desk" / "door"
     door.parent.mkdir(parents=True)
-    with short_name(door) as name, socket.socket(socket.AF_UNIX) as node:
+    with socket_path(door) as name, socket.socket(socket.AF_UNIX) as node:
         node.bind(name)
         node.listen()
         node.settimeout(PATIENCE_S)
@@ -287,7 +287,7 @@ def test_another_user_gets_no_answer_even_if_the_files_let_it_in(tmp_path: Path,
 def test_nonsense_and_haste_do_no_harm(home: Path) -> None:
     door = home / "default" / "nodes" / "desk" / "door"
     for said in (b"", b"GET / HTTP/1.1\r\n\r\n", b"\x01", b"\x92\xa3run\x00", b"\xc1" * 100):
-        with short_name(door) as name, socket.socket(socket.AF_UNIX) as connection:
+        with socket_path(door) as name, socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(PATIENCE_S)
             connection.connect(name)
             connection.sendall(said)

@@ -8,18 +8,15 @@ better, because the peer must know on which of its own interfaces to use it.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import hashlib
 import ipaddress
 import os
 import re
 import socket
-import struct
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 from typing import Annotated, TypeVar
 
 from msgspec import Meta, Struct
@@ -28,8 +25,9 @@ from msgspec.structs import replace
 from zmesh.config import parse_peer_address
 from zmesh.core.backoff import Backoff
 from zmesh.core.membership.messages import MAX_HOSTS
-from zmesh.discovery.interfaces import InterfaceNews, list_addresses
+from zmesh.discovery.interfaces import InterfaceNews, first_card, list_addresses
 from zmesh.errors import ConfigurationError
+from zmesh.process.system import boot_identity
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import look_up
 
@@ -37,8 +35,6 @@ IPV4_WILDCARDS = frozenset({"0.0.0.0"})
 WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
 ROUTABLE_IPV4, ROUTABLE_IPV6, SELF_ASSIGNED_IPV4, LINK_LOCAL_IPV6, LOOPBACK = range(5)
 
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 _WATCH_INTERVAL_S = 2.0  # reading the interface list takes about 0.2 ms
 _SETTLE_SHARE = 0.1  # of that interval: a link and its addresses change one after the other
 _QUIET_INTERVALS = 60  # between two readings without a notice, since a sandbox may accept the question and never answer
@@ -104,8 +100,8 @@ def machine_id() -> str:
     """16 hexadecimal digits, equal for processes that share a loopback interface, and for no others.
 
     It is a hash of the kernel's boot id and the network namespace. So containers have different ones, it changes at
-    reboot, and tells nothing about the machine. If the system has neither, it is random, and processes on one machine
-    do not use the loopback interface between them.
+    reboot, and tells nothing about the machine. Where these cannot be read, the host's name and its first network
+    card stand in for them.
     """
     return _MACHINE_ID
 
@@ -148,29 +144,14 @@ def best_first(addresses: Iterable[str]) -> list[str]:
     return [address for address in ranked if _rank(address) != LINK_LOCAL_IPV6 or not better_than_link_local]
 
 
-IFF_RUNNING = 0x40
-SIOCGIFFLAGS = 0x8913  # netdevice(7): the flags of an interface, by its name
-
-
-def _is_connected(interface: str) -> bool:
-    """Whether the interface is up and connected.
-
-    The addresses of other interfaces are announced too, since they are an alternative if another link fails.
-    """
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asker:
-        try:
-            answer = fcntl.ioctl(asker, SIOCGIFFLAGS, struct.pack("16sH22x", interface.encode(), 0))
-        except OSError:
-            return False  # the interface has just disappeared
-    return bool(struct.unpack_from("16sH", answer)[1] & IFF_RUNNING)
-
-
 def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
-    """The name of each address's interface."""
+    """The name of each address's interface.
+
+    Those of interfaces that are not connected are announced too, since they are an alternative if another link fails.
+    """
     addresses = {}
-    for host, name in list_addresses():
-        if not are_connected or _is_connected(name):
-            addresses[f"{host}%{name}" if ":" in host and ipaddress.ip_address(host).is_link_local else host] = name
+    for host, name in list_addresses(are_connected=are_connected):
+        addresses[f"{host}%{name}" if ":" in host and ipaddress.ip_address(host).is_link_local else host] = name
     return addresses
 
 
@@ -185,8 +166,7 @@ def _rank(host: str) -> int:
 
 def read_machine_id() -> str:
     try:
-        namespace = _NETWORK_NAMESPACE.stat()
-        seed = f"{BOOT_ID.read_text(encoding='ascii').strip()} {namespace.st_dev} {namespace.st_ino}".encode()
+        seed = boot_identity() or os.fsencode(socket.gethostname()) + first_card()
     except OSError:
         seed = os.urandom(16)
     return hashlib.blake2b(seed, digest_size=8, person=b"zmesh machine").hexdigest()

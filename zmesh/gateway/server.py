@@ -28,6 +28,7 @@ from zmesh.discovery.addresses import is_loopback
 from zmesh.gateway.access import Gateway
 from zmesh.gateway.application import app
 from zmesh.gateway.limits import BUSY_S, Limits
+from zmesh.process.system import limit_unacknowledged
 from zmesh.process.tasks import Tasks
 from zmesh.security import Keystore
 
@@ -101,6 +102,8 @@ class _Connection(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in uvicorn
         super().connection_made(transport)
+        # Without this, streams that the client does not read would stay open for ever.
+        limit_unacknowledged(transport.get_extra_info("socket"), round(STANDSTILL_S * 1000))
         if len(self.connections) > resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2 and not self._idle.close_one():
             transport.write(b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nContent-Length: 0\r\n\r\n")
             transport.close()
@@ -291,9 +294,6 @@ def _listen(host: str, port: int) -> list[socket.socket]:
             listeners.append(socket.create_server((str(address[0]), chosen), family=family, backlog=BACKLOG))
         except OSError as error:
             failures.append(error)
-    for listener in listeners:
-        # Connections inherit this option. Without it, streams that the client does not read would stay open for ever.
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(STANDSTILL_S * 1000))
     is_taken = any(failure.errno == errno.EADDRINUSE for failure in failures)
     if listeners and not is_taken:
         return listeners

@@ -315,20 +315,22 @@ def cannot_shrink(descriptor: int) -> bool:
 @contextmanager
 def path_of_bytes(data: bytes) -> Iterator[str]:
     """A path at which this process can read the data. It may lead to the disk, so encrypt secrets first."""
-    with ExitStack() as stack:
-        path = ""
-        if (_PROC / "self/fd").is_dir():
-            with suppress(OSError):
-                file: Any = stack.enter_context(open(open_memory_file(), "wb"))
-                path = f"{_PROC}/self/fd/{file.fileno()}"
-        if not path:
-            import tempfile
+    descriptor = -1
+    if (_PROC / "self/fd").is_dir():
+        with suppress(OSError):
+            descriptor = open_memory_file()
+    if descriptor >= 0:
+        with open(descriptor, "wb") as memory:
+            memory.write(data)
+            memory.flush()
+            yield f"{_PROC}/self/fd/{descriptor}"
+    else:
+        import tempfile
 
-            file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="zmesh-"))
-            path = file.name
-        file.write(data)
-        file.flush()
-        yield path
+        with tempfile.NamedTemporaryFile(prefix="zmesh-") as file:
+            file.write(data)
+            file.flush()
+            yield file.name
 
 
 def trim_heap() -> None:

@@ -37,6 +37,7 @@ from nacl.secret import SecretBox
 
 from zmesh.errors import JournalError, KeystoreError
 from zmesh.model import now_ms
+from zmesh.process.system import full_sync
 from zmesh.security.keys import FileLock, explained, make_directory, read_private, sync_directory, write_private
 from zmesh.security.reach import Unreached
 from zmesh.storage.encryption import StorageKey, find_key
@@ -285,7 +286,7 @@ class AuditFiles:
             left = memoryview(data)
             while left:
                 left = left[os.write(descriptor, left) :]
-            os.fsync(descriptor)
+            full_sync(descriptor)
             tail.inode = os.fstat(descriptor).st_ino
         except OSError:
             os.ftruncate(descriptor, tail.size)  # a full disk may have taken a part of the data

@@ -31,6 +31,7 @@ from zmesh.core.rulings import FINGERPRINT_BYTES, KeyNames
 from zmesh.core.trust import KEY_BYTES
 from zmesh.errors import KeystoreError
 from zmesh.process.forks import locked_descriptors
+from zmesh.process.system import full_sync
 from zmesh.storage.reserve import with_shared_reserve
 
 
@@ -286,7 +287,7 @@ def sync_directory(path: Path) -> None:
     """Write a directory's entries to the disk. Otherwise a power failure can undo a rename. Raises ``OSError``."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        full_sync(descriptor)
     finally:
         os.close(descriptor)
 
@@ -372,7 +373,7 @@ def _write_synced(path: Path, data: bytes) -> None:
         os.fchmod(descriptor, FILE_MODE)  # the umask may have taken bits away
         file.write(data)
         file.flush()
-        os.fsync(descriptor)
+        full_sync(descriptor)
 
 
 def _user_name(uid: int) -> str:

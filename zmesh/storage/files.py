@@ -19,6 +19,7 @@ from zlib import crc32
 from msgspec import Struct
 
 from zmesh.errors import JournalError
+from zmesh.process.system import SQLITE_FULL_SYNC, full_sync
 from zmesh.storage.encryption import check_mark, connect_encrypted, encrypt_file, find_key, is_plain
 from zmesh.storage.reserve import LEAST_BYTES, reserve_of
 
@@ -98,6 +99,7 @@ SETTINGS: Final = (
     "PRAGMA locking_mode = EXCLUSIVE",
     "PRAGMA journal_mode = WAL",
     "PRAGMA synchronous = FULL",
+    SQLITE_FULL_SYNC,
     "PRAGMA secure_delete = OFF",
     "PRAGMA temp_store = MEMORY",
     f"PRAGMA journal_size_limit = {16 * 1024 * 1024}",  # the log is truncated to this size after a large transaction
@@ -464,6 +466,6 @@ def _sync(path: Path) -> None:
     """Make the disk store a file's contents, or a directory's renames."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        full_sync(descriptor)
     finally:
         os.close(descriptor)

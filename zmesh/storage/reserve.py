@@ -15,6 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
+from zmesh.process.system import allocate
+
 T = TypeVar("T")
 
 KIB: Final = 1024
@@ -90,13 +92,8 @@ class Reserve:
 
 
 def _allocate(descriptor: int, start: int, end: int) -> None:
-    if hasattr(os, "posix_fallocate"):
-        try:
-            os.posix_fallocate(descriptor, start, end - start)
-            start = end
-        except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
-                raise
+    if allocate(descriptor, start, end - start):
+        return
     while start < end:
         start += os.pwrite(descriptor, os.urandom(min(STEP_BYTES, end - start)), start)  # zeros could be compressed
 

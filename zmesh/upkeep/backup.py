@@ -24,6 +24,7 @@ from msgspec import Struct
 
 from zmesh.errors import JournalError, UsageError
 from zmesh.model import now_ms
+from zmesh.process.system import full_sync, read_from_disk
 from zmesh.security.audit import DIRECTORY as AUDIT
 from zmesh.security.backup_file import MAX_DEPTH, BackupEntry, BackupHeader, BackupReader, BackupWriter
 from zmesh.security.keys import OTHERS, FileLock, sync_directory
@@ -158,7 +159,7 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
             copy.unlink()
         writer.end()
         file.flush()
-        os.fsync(file.fileno())
+        full_sync(file.fileno())
     return count
 
 
@@ -271,7 +272,7 @@ def _settle(copy: Path, path: Path) -> None:
 
 def _verify(new: Path, target: Path, key: StorageKey | None) -> None:
     with new.open("rb") as file:
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, and not the cache
+        read_from_disk(file.fileno())
         for _, pieces in BackupReader(file, target).files(key):
             for _ in pieces:
                 pass

@@ -1,8 +1,9 @@
 """A running node's service for its files, which it has locked: it copies them, and acts on their dead letters.
 
 Every node with files has it, whichever program it is part of. It listens on a Unix socket without a file, so a killed
-node leaves nothing behind. Both sides only talk to their own user, who could read the files anyway. A request and its
-answer are MessagePack, each after its length (docs/design/11-state-files.md).
+node leaves nothing behind; on macOS the socket is in the node's directory. Both sides only talk to their own user, who
+could read the files anyway. A request and its answer are MessagePack, each after its length
+(docs/design/11-state-files.md).
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ import logging
 import os
 import socket
 import struct
-from collections.abc import Iterable
-from contextlib import closing, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -28,7 +29,7 @@ from zmesh.messaging.durable.messages import DurableMessages
 from zmesh.model import Capability
 from zmesh.monitoring.auditor import Auditor
 from zmesh.process.forks import direct_descriptors
-from zmesh.process.system import PeerProcess
+from zmesh.process.system import PeerProcess, abstract_address, has_abstract_sockets, socket_path
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry
@@ -45,6 +46,7 @@ GREETING: Final = b"zmesh files 1\n"
 MAX_CALLERS: Final = 16
 MAX_REQUEST_BYTES: Final = 1024 * 1024  # the numbers of all dead letters fit
 ACCEPT_PAUSE_S: Final = 1.0  # after a failure, such as a lack of file descriptors
+SOCKET_FILE: Final = "files"  # where sockets need a file
 COPY_PREFIX: Final = ".backup-"  # of the names of unfinished copies
 _LENGTH: Final = struct.Struct("!I")
 
@@ -93,10 +95,16 @@ class FileAnswer(Struct):
     error: str = ""  # the name of a class of ``zmesh.errors``; then ``value`` is its text
 
 
-def service_address(directory: Path, pid: int) -> str:
-    """The socket of a node's process. Other users cannot compute it in advance. Raises ``OSError``."""
-    secret, status = (directory.parent.parent / "mesh.msgpack").read_bytes(), directory.stat()
-    return "\0zmesh-files-" + hashlib.blake2b(secret + b"%d %d" % (status.st_ino, pid), digest_size=16).hexdigest()
+@contextmanager
+def service_address(directory: Path, pid: int) -> Iterator[str]:
+    """The socket of a node's process. Other users cannot take its name in advance. Raises ``OSError``."""
+    if has_abstract_sockets():
+        secret, status = (directory.parent.parent / "mesh.msgpack").read_bytes(), directory.stat()
+        name = hashlib.blake2b(secret + b"%d %d" % (status.st_ino, pid), digest_size=16).hexdigest()
+        yield abstract_address(f"zmesh-files-{name}")
+    else:
+        with socket_path(directory / SOCKET_FILE) as path:
+            yield path
 
 
 def _framed(message: Struct) -> bytes:
@@ -129,7 +137,9 @@ class FileService:
             return
         try:
             self._listener = socket.socket(socket.AF_UNIX)
-            self._listener.bind(service_address(self._directory, os.getpid()))
+            self._remove_file()  # of a killed process
+            with service_address(self._directory, os.getpid()) as address:
+                self._listener.bind(address)
             self._listener.listen(MAX_CALLERS)
         except OSError as error:
             logger.warning("backups and 'zmesh dead-letters' cannot ask this node: %s", error)
@@ -144,9 +154,15 @@ class FileService:
             asyncio.get_running_loop().remove_reader(listener.fileno())
             direct_descriptors.discard(listener.fileno())
             listener.close()
+            self._remove_file()
         await self._tasks.close()
         for connection in self._callers:  # their tasks had not begun
             connection.close()
+
+    def _remove_file(self) -> None:
+        if self._directory is not None and not has_abstract_sockets():
+            with suppress(OSError):
+                (self._directory / SOCKET_FILE).unlink()
 
     def _listen(self) -> None:
         if self._listener is not None:
@@ -285,7 +301,8 @@ class FileClient:
         self._file = self._connection.makefile("rb")
         try:
             self._connection.settimeout(greeting_s)
-            self._connection.connect(service_address(directory, pid))
+            with service_address(directory, pid) as address:
+                self._connection.connect(address)
             if PeerProcess.of(self._connection).uid == os.geteuid() and self._file.read(len(GREETING)) == GREETING:
                 return
             reason = "it serves only its own user, and only a few commands at a time"

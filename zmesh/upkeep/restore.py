@@ -20,6 +20,7 @@ from msgspec import Struct
 from zmesh.config import JOINED_LAST, NAME_PATTERN
 from zmesh.errors import JournalError, UsageError
 from zmesh.model import now_ms
+from zmesh.process.system import full_sync
 from zmesh.security.audit import DIRECTORY as AUDIT
 from zmesh.security.audit import AuditEntry, AuditEvent, acting_user, note_at_once
 from zmesh.security.backup_file import BackupEntry, BackupHeader, BackupReader
@@ -137,7 +138,7 @@ def _restore(reader: BackupReader, source: Path, directory: Path, key: StorageKe
                 file.flush()
                 changed_s = max(0, min(entry.changed_ms, now_ms() - LEAST_AGE_MS)) / 1000
                 os.utime(file.fileno(), (changed_s, changed_s))
-                os.fsync(file.fileno())
+                full_sync(file.fileno())
         if key is not None and _key_of_variable() is None:
             write_private(new / KEY, f"{key.secret.hex()}\n".encode())
         if not (new / "mesh.msgpack").is_file() or find_key(new / AUDIT) != key:
