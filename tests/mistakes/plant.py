@@ -33,7 +33,10 @@ def verdict(copy, mistake):
     source = path.read_text(encoding="utf-8")
     if (count := source.count(mistake["right"])) != 1:
         return f"OUTDATED: its text stands {count} times in {mistake['file']}"
-    compile(planted := source.replace(mistake["right"], mistake["wrong"]), path, "exec")
+    try:
+        compile(planted := source.replace(mistake["right"], mistake["wrong"]), path, "exec")
+    except SyntaxError as error:
+        return f"OUTDATED: with it, line {error.lineno} of {mistake['file']} is no Python"
     if "seed" in mistake:
         return verdict_of_seed(copy, mistake, path, planted)
     command = [sys.executable, "-m", "pytest", "-xq", "--tb=no", "-m", "not slow and not system"]
