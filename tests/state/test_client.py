@@ -255,6 +255,28 @@ def test_a_watch_goes_on_with_another_member_when_its_own_is_not_listed_any_more
 
 
 @in_loop
+async def test_a_watch_that_returns_to_a_member_skips_no_change_for_a_late_one() -> None:
+    """After a partition, the member's changes for the first time arrive: some while it is away, and some afterwards."""
+    asked: list[tuple[str, int]] = []
+
+    def send(node_id: str, message: WatchKeys | CancelWatch) -> None:
+        if isinstance(message, WatchKeys):
+            asked.append((node_id, message.watch))
+
+    watches = WatchClient(asyncio.get_running_loop(), send, lambda: ["a", "b"])
+    async with aclosing(watches.watch(Get("boss"), 1)) as changes:
+        first = asyncio.create_task(anext(changes))
+        await asyncio.sleep(0)
+        member, number = asked[0]
+        watches.node_lost(member)
+        watches.receive(member, KeyEvents(number, 1, [_event(1)]))
+        watches.node_lost(asked[1][0])
+        watches.receive(member, KeyEvents(number, 2, [_event(2)]))
+        watches.receive(member, KeyEvents(asked[2][1], 2, [_event(1), _event(2)]))
+        assert [event.mod_revision for event in await first] == [1, 2]
+
+
+@in_loop
 async def test_a_member_is_told_that_nobody_watches_any_more() -> None:
     """It lets a node have so many watches, and no more."""
     told: list[WatchKeys | CancelWatch] = []

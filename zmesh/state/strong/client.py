@@ -938,9 +938,9 @@ class WatchClient:
         self._thread.check()
         if self._closed is not None:
             raise type(self._closed)(*self._closed.args)
-        number, watch = next(self._numbers), _Watch(watched, since)
-        self._watches[number] = watch
-        self._begin(number)
+        watch = _Watch(next(self._numbers), watched, since)
+        self._watches[watch.number] = watch
+        self._begin(watch.number)
         watch.may_pause = may_pause
         try:
             while True:
@@ -952,9 +952,9 @@ class WatchClient:
                 yield changes
         finally:
             self._unpause(watch)
-            self._unconfirmed.pop(number, None)
-            if self._watches.pop(number, None) is not None and watch.node_id:
-                self._send(watch.node_id, CancelWatch(number))
+            self._unconfirmed.pop(watch.number, None)
+            if self._watches.pop(watch.number, None) is not None and watch.node_id:
+                self._send(watch.node_id, CancelWatch(watch.number))
 
     async def _until_allowed(self, watch: _Watch) -> None:
         """A new policy may be here before the member has it. Raises ``Refused`` unless the watch may pause."""
@@ -993,8 +993,17 @@ class WatchClient:
         watch.is_new, self._asked[watch.node_id] = False, None
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
-        self._unconfirmed[number] = self._loop.time() + watch.patience_s
-        self._send(watch.node_id, WatchKeys(number, key, is_prefix, watch.since))
+        if watch.node_id in watch.ignored:
+            self._renumber(watch)
+        self._unconfirmed[watch.number] = self._loop.time() + watch.patience_s
+        self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.since))
+
+    def _renumber(self, watch: _Watch) -> None:
+        """Changes that follow ignored ones may still be on their way, and must not be taken for the new beginning."""
+        del self._watches[watch.number]
+        self._unconfirmed.pop(watch.number, None)
+        watch.number, watch.ignored = next(self._numbers), ()
+        self._watches[watch.number] = watch
 
     def _pause(self, watch: _Watch, refusal: Refused) -> None:
         watch.is_paused, watched = True, watch.watched
@@ -1015,6 +1024,8 @@ class WatchClient:
         if watch is None or watch.node_id != node_id:
             if isinstance(message, KeyEvents):  # the watch has moved, and that member was not told
                 self._send(node_id, CancelWatch(message.watch))
+                if watch is not None and node_id not in watch.ignored:
+                    watch.ignored += (node_id,)
             return
         self._unconfirmed.pop(message.watch, None)
         watch.patience_s = CONFIRMATION.first_s
@@ -1081,8 +1092,9 @@ class WatchClient:
 
 
 class _Watch:
-    def __init__(self, watched: Read, since: int) -> None:
-        self.watched = watched
+    def __init__(self, number: int, watched: Read, since: int) -> None:
+        self.number, self.watched = number, watched
+        self.ignored: tuple[str, ...] = ()  # members whose changes under this number came while it was elsewhere
         self.since = since  # the first revision that has not arrived
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
