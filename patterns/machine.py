@@ -385,7 +385,7 @@ def _attach(attach: object, endpoint: str) -> None:
     try:
         attach(endpoint)  # type: ignore[operator]  # bind or connect: pyzmq's return types differ
     except zmq.ZMQError as error:
-        if error.errno == errno.EADDRINUSE:
+        if error.errno == zmq.EADDRINUSE:  # on Windows, the numbers of ``errno`` are not those of libzmq
             raise AddressInUse(
                 f"another program listens on {endpoint} already: stop it, or choose another port"
             ) from None
@@ -535,7 +535,7 @@ POLLIN: Final = int(zmq.POLLIN)
 NOBLOCK: Final = int(zmq.NOBLOCK)
 SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 
-UNDELIVERABLE: Final = (errno.EAGAIN, errno.EHOSTUNREACH)
+UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_TURN: Final = 1000  # read from one socket before other sockets and deadlines get their turn
 LOG_AGAIN_S: Final = 60.0  # strangers must not fill the log
 CLOSED: Final = "it was closed meanwhile"
@@ -1027,6 +1027,11 @@ class AsyncDriver(Driver[Item], Generic[Item]):
 
     async def open(self) -> None:
         """Open the sockets, for the first time or again."""
+        if type(asyncio.get_running_loop()).add_reader is asyncio.AbstractEventLoop.add_reader:
+            raise UsageError(
+                f"{self._owner} cannot run on the default event loop of Windows, which watches no ZeroMQ sockets: "
+                "write `with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner: runner.run(main())`"
+            )
         self._loop = asyncio.get_running_loop()
         left = self._take_arrived()  # if it was open before, perhaps on another loop
         self._arrived, self.lock = asyncio.Queue(), asyncio.Lock()

@@ -126,7 +126,7 @@ class SharedClient:
         self.close()
 
     def _run(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
-        with new_runner() as runner:
+        with new_runner(asyncio.SelectorEventLoop) as runner:
             runner.run(self._serve(opened))
 
     async def _serve(self, opened: Future[asyncio.AbstractEventLoop]) -> None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sys
+from collections.abc import Iterator
 
+from zmesh.errors import ConfigurationError
 from zmesh.tools.loading import loading
 from zmesh.version import __version__
 
@@ -14,7 +17,7 @@ def zmesh() -> int:
     """Run ``zmesh``. Returns the exit code."""
     if _told_version():
         return 0
-    with loading():
+    with _loading("zmesh"):
         from zmesh.tools.console import ExitCode
         from zmesh.tools.door import main
     try:
@@ -30,9 +33,19 @@ def zmesh_node() -> int:
     """Run ``zmesh-node``. Returns the exit code."""
     if _told_version():
         return 0
-    with loading():
+    with _loading("zmesh-node"):
         from zmesh.tools.node import main
     return main()
+
+
+@contextlib.contextmanager
+def _loading(program: str) -> Iterator[None]:
+    try:
+        with loading():
+            yield
+    except ConfigurationError as error:  # on Windows
+        print(f"{program}: {error}", file=sys.stderr)
+        raise SystemExit(2) from None
 
 
 def _told_version() -> bool:

@@ -10,6 +10,7 @@ async def main() -> None:
 zmesh.run(main())
 """
 
+import sys as _sys
 from typing import TYPE_CHECKING
 
 from zmesh.lazy import load as _load
@@ -20,6 +21,11 @@ add_former_modules()
 
 if TYPE_CHECKING:
     from zmesh.api import *
+elif _sys.platform == "win32":
+    from zmesh.process.windows import public_name as __getattr__
+    from zmesh.process.windows import refuse_other_modules as _refuse_other_modules
+
+    _refuse_other_modules()
 else:
 
     def __getattr__(name: str) -> object:

@@ -1,10 +1,12 @@
-"""An imitation of macOS for any program of the tests: ``Program(machine.inside(on_a_mac(command(...))), ...)``."""
+"""Imitations of other systems for any program: ``Program(machine.inside(on_a_mac(command(...))), ...)``."""
 
 import os
 from collections.abc import Sequence
 from pathlib import Path
 
 MACOS = Path(__file__).with_name("macos")
+WINDOWS = Path(__file__).with_name("windows")
+RUN = 'PYTHONPATH="$0${PYTHONPATH:+:$PYTHONPATH}" exec "$@"'
 OPEN_FILES = 256  # the default of macOS
 
 
@@ -14,8 +16,13 @@ def on_a_mac(command: Sequence[str]) -> list[str]:
     Its Python, and each that it starts, lacks the names of Linux (``macos/sitecustomize.py``). For root, ``/proc`` and
     ``/sys`` are empty too, in a mount namespace that ends with the program.
     """
-    script = f'ulimit -Sn {OPEN_FILES} && PYTHONPATH="$0${{PYTHONPATH:+:$PYTHONPATH}}" exec "$@"'
+    script = f"ulimit -Sn {OPEN_FILES} && {RUN}"
     if os.geteuid() != 0:
         return ["sh", "-c", script, str(MACOS), *command]
     hide = "mount -t tmpfs -o ro none /sys && mount -t tmpfs -o ro none /proc"
     return ["unshare", "--mount", "sh", "-c", f"{hide} && {script}", str(MACOS), *command]
+
+
+def on_windows(command: Sequence[str]) -> list[str]:
+    """The command line that runs ``command`` with a Python that lacks the names of Unix."""
+    return ["sh", "-c", RUN, str(WINDOWS), *command]
