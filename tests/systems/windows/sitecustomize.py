@@ -10,7 +10,7 @@ import sys
 OWN_BUILDS = "asyncio concurrent.futures.thread logging random shutil sqlite3 tempfile uuid zmq.asyncio zmq.auth"
 MISSING_MODULES = "fcntl grp pty pwd resource termios tty uvloop"
 MISSING = {
-    "os": "fork register_at_fork geteuid getuid getpgrp tcgetpgrp fchmod pread pwrite statvfs sysconf uname "
+    "os": "fork register_at_fork geteuid getuid getpgrp tcgetpgrp fchmod pread pwrite sysconf uname "
     "O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK O_PATH",
     "select": "epoll poll POLLIN POLLHUP POLLRDHUP",
     "signal": "SIGALRM SIGCONT SIGHUP SIGKILL SIG_BLOCK pthread_sigmask setitimer",
