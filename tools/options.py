@@ -72,6 +72,7 @@ class NodeChoice(MeshChoice):
     zone: str = ""
     voter: bool = True
     voter_count: int | None = None
+    relay: bool = True
     join: str | None = field(default=None, repr=False)  # a secret
     agent: tuple[str, ...] = ()
     http: str | None = None
@@ -96,6 +97,7 @@ class NodeChoice(MeshChoice):
             zone=self.zone,
             voter=self.voter,
             voter_count=self.voter_count,
+            relay=self.relay,
             join=self.join,
             **{key: value for key, value in own.items() if value is not None},
         )

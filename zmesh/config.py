@@ -101,6 +101,7 @@ class NetworkConfig:
     # The most voters of the strong store, an odd number; the largest of all nodes applies. None: five on as many
     # machines, or three on one.
     voter_count: int | None = _unless_set(None)
+    relay: bool = _unless_set(True)  # forward, unread, for members that cannot be dialled, such as those behind a NAT
     idle_link_s: float = 300.0  # an unused connection is closed after this time, until the next message
     # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or
     # port.
@@ -895,6 +896,11 @@ _NODE_ONLY = (
         "the most voters of the strong store: 1, 3, 5, 7 or 9 (default: 5 on as many machines, 3 on one)",
         ValueKind.COUNT,
         metavar="N",
+    ),
+    Setting(
+        "relay",
+        "forward for members that cannot be dialled, such as those behind a NAT (default: yes)",
+        ValueKind.SWITCH,
     ),
     Setting(
         "http",

@@ -35,6 +35,8 @@ class IncidentKind(enum.StrEnum):
 
     # Connections
     ONE_SIDED = "one_sided"  # a peer reaches this node, but this node cannot reach the peer
+    NOT_DIALLED = "not_dialled"  # this node reaches a peer, but the peer has no way back, not even through a relay
+    RELAY_FULL = "relay_full"  # this node cannot relay for more nodes or connections
     LINK_STALLED = "link_stalled"  # a peer sends heartbeats, but acknowledges no message
     GROUPS_STALLED = "groups_stalled"  # a peer sends heartbeats, but what it publishes to groups does not arrive
     CANNOT_CONNECT = "cannot_connect"  # no connection for messages to a peer can be made now
@@ -49,6 +51,7 @@ class IncidentKind(enum.StrEnum):
     REFUSED_INTRODUCTION = "refused_introduction"  # this node refused a node that introduced itself
     REFUSED_UNIX_CONNECTION = "refused_unix_connection"  # a process of this machine did not prove that it is a member
     REFUSED_TLS_CONNECTION = "refused_tls_connection"  # a client of the TLS port did not prove that it is a member
+    REFUSED_RELAY_CONNECTION = "refused_relay_connection"  # a client of the relay's port did not prove a key
     MALFORMED_HANDSHAKE = "malformed_handshake"  # a client does not speak ZeroMQ
     ABANDONED_HANDSHAKE = "abandoned_handshake"  # a client hung up during the handshake
     SILENT_CONNECTION = "silent_connection"  # a client connected and sent nothing

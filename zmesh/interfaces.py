@@ -3,16 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from msgspec import Struct
 
-from zmesh.core.membership.messages import MemberEvent
+from zmesh.core.membership.messages import MemberEvent, Via
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import Incident
 from zmesh.security.amendments import RoleChanges
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.statistics import Counters
+
+if TYPE_CHECKING:
+    import socket
+
+
+class Proxy(Protocol):
+    """Connects this node to others through their relays. Safe on any thread."""
+
+    def endpoint_for(self, host: str, port: int) -> str:
+        """A local endpoint that leads there. Raises ``OSError``."""
+
+    async def call(self, host: str, port: int) -> socket.socket:
+        """A new connection that leads there. Raises ``OSError``."""
+
+
+class Way(Struct, frozen=True):
+    """How connections to a peer are made. When it changes, they are all replaced."""
+
+    relay: str = ""  # the member that forwards them; the peer's host is then a name that only the proxy knows
+    proxy: Proxy | None = None
+    epoch: int = 0  # counts the changes of this node's network
+    is_hidden: bool = False  # this node cannot be dialled: a router may forget its connections while they are idle
+
+
+DIRECT: Final = Way()
 
 
 class PeerAddress(Struct, frozen=True):
@@ -21,6 +46,7 @@ class PeerAddress(Struct, frozen=True):
     endpoint: str
     curve_public: bytes
     tls: tuple[str, int] | None = None  # the host and port at which it accepts frames over TLS, if it does
+    way: Way = DIRECT
 
 
 class ControlAddress(Struct, frozen=True):
@@ -29,6 +55,7 @@ class ControlAddress(Struct, frozen=True):
     host: str
     port: int
     curve_public: bytes
+    way: Way = DIRECT
 
 
 def endpoint_of(host: str, port: int) -> str:
@@ -212,6 +239,8 @@ class PeerNotice(Struct, frozen=True):
     fingerprint: str
     is_wide: bool = False  # the mesh has too many members for connections between all of them
     members: int = 0  # in the view, of which the others may not have been reported yet
+    shift: int = 0  # at ``host``, its ports are so much higher than in its record
+    way: Way = DIRECT
 
 
 class RenumberNotice(Struct, frozen=True):
@@ -239,7 +268,13 @@ class RolesNotice(Struct, frozen=True):
     changes: RoleChanges  # all that count now
 
 
-ControlNotice = PeerNotice | RolesNotice | Incident | RenumberNotice | ExpelledNotice | PolicyNotice
+class RelaysNotice(Struct, frozen=True):
+    """The control plane has put these relays into this node's record."""
+
+    via: tuple[Via, ...]
+
+
+ControlNotice = PeerNotice | RolesNotice | RelaysNotice | Incident | RenumberNotice | ExpelledNotice | PolicyNotice
 
 
 # Broadcasts that other nodes relay are signed by their origin.

@@ -182,6 +182,8 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     # for none.
     connection: str = ""
     has_left: bool = False  # whether it left the mesh itself, if ``status`` is DISCONNECTED
+    relays: tuple[str, ...] = ()  # the members that forward to it, because some nodes cannot dial it
+    relay: str = ""  # the one of them through which this node reaches it, which may be this node; "" for a direct way
 
 
 class MissingNode(msgspec.Struct, kw_only=True, frozen=True):

@@ -22,7 +22,7 @@ from zmesh.core.membership.messages import AgentRecord, AuthorityPart, RecordCha
 from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import InvitationError, KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
-from zmesh.interfaces import ControlNotice, PeerNotice, RolesNotice, endpoint_of
+from zmesh.interfaces import ControlNotice, PeerNotice, RelaysNotice, RolesNotice, endpoint_of
 from zmesh.messaging.agent import Messenger
 from zmesh.messaging.arguments import check_seconds
 from zmesh.messaging.data_plane import DataPlane
@@ -277,6 +277,9 @@ class Node:
         if isinstance(notice, RolesNotice):
             self._role_changes = notice.changes
             self.access.rights_changed()
+        elif isinstance(notice, RelaysNotice):
+            self.record = self.record.changed(via=notice.via)
+            self.registry._update_self(self.record)
         elif isinstance(notice, PeerNotice):
             self._check_roles(notice.event.record.node_id, notice.event.record.certificate)
 

@@ -54,7 +54,7 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "discover": ("etcd://a:1,b:2", '["etcd://a:1,b:2"]', ("etcd://a:1,b:2",)),
     "strong": ("etcd://a:1,b:2", '"etcd://a:1,b:2"', "etcd://a:1,b:2"),
 }
-SWITCHES = ("mdns", "unix_sockets", "tls", "json", "voter")
+SWITCHES = ("mdns", "unix_sockets", "tls", "json", "voter", "relay")
 
 
 def test_the_examples_cover_every_setting() -> None:

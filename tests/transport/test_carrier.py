@@ -28,7 +28,7 @@ class Dealer:
         self.has_files = self.takes_markers = True
         self.sent, self.markers = [], []
 
-    def open(self, endpoint, server_key):
+    def open(self, endpoint, server_key, way):
         assert not self.is_open, "its socket would be lost"
         if not self.has_files:
             raise NoMoreFiles

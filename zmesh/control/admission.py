@@ -19,6 +19,7 @@ from msgspec import Struct
 from zmesh.core.membership.messages import Alive
 from zmesh.discovery.addresses import usable_addresses
 from zmesh.incidents import UNKNOWN, IncidentKind, IncidentLog
+from zmesh.model import now_ms
 from zmesh.security import CertificateRefused, RefusalReason, VerifiedCertificate, Verifier
 from zmesh.security.keys import z85_encode
 from zmesh.transport.zeromq import (
@@ -87,7 +88,9 @@ class AllowList:
         admitted = AdmittedNode(
             verified.name, verified.curve_public, verified.fingerprint, certificate, verified.not_after_ms
         )
-        self.forget(verified.name)
+        previous = self._by_name.get(verified.name)
+        if previous is not None and previous.curve_public != admitted.curve_public:
+            self.forget(verified.name)
         self._by_key[admitted.curve_public] = self._by_name[admitted.node_id] = admitted
         for callback in self._callbacks:
             callback(admitted)
@@ -123,6 +126,11 @@ class AllowList:
     def by_key(self, curve_public: bytes) -> AdmittedNode | None:
         """The admitted node with that key."""
         return self._by_key.get(curve_public)
+
+    def name_of(self, curve_public: bytes) -> str:
+        """The name of the node with that key if it is admitted, and its certificate valid; else "". For any thread."""
+        admitted = self._by_key.get(curve_public)
+        return admitted.node_id if admitted is not None and admitted.not_after_ms >= now_ms() else ""
 
     def by_name(self, node_id: str) -> AdmittedNode | None:
         """The admitted node with that name."""

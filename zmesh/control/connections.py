@@ -19,11 +19,12 @@ from typing import Final
 
 import zmq
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from zmesh.control.admission import AllowList
 from zmesh.core.membership.messages import Contact, ProbeOutcome
 from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.interfaces import ControlAddress
+from zmesh.interfaces import DIRECT, ControlAddress
 from zmesh.process.system import READABLE, WRITABLE, new_poll
 from zmesh.process.threads import apart
 from zmesh.security import Identity
@@ -240,6 +241,9 @@ class ControlLinks:
         """The address for messages to the node, if known."""
         return self._routes.get(node_id)
 
+    def routes(self) -> list[tuple[str, ControlAddress]]:
+        return list(self._routes.items())
+
     def connected_route(self, node_id: str) -> ControlAddress | None:
         """The address to which the node's present connection leads, if it is up."""
         link = self.open_links.get(node_id)
@@ -329,7 +333,7 @@ class ControlLinks:
         except NoMoreFiles as error:
             report_no_more_files(self._incidents, identity.node_id, node_id, error)
             return None
-        connector = Connector(dealer, endpoint(route.host, route.port))
+        connector = Connector(dealer, endpoint(route.host, route.port), route.way)
         link = self.open_links[node_id] = _Link(route, dealer, monitor, connector, self._clock() + CONNECT_PATIENCE_S)
         self._reactor.watch(monitor.reader, lambda: self._on_events(node_id, link))
         return link
@@ -475,6 +479,7 @@ class PeerRoutes:
         self._answering: dict[tuple[str, tuple[str, ...]], str] = {}  # by machine and hosts: where a node answered last
         self._guessed: dict[str, Contact] = {}  # nodes whose route is a guess
         self._rivals: set[str] = set()  # route keys of nodes that use a member's name: see ``key_of``
+        self._way = DIRECT  # with this node's part of every way
 
     def key_of(self, contact: Contact) -> str:
         """The key of a node's route: its name, or name and incarnation if another start of it is the member.
@@ -541,16 +546,36 @@ class PeerRoutes:
             self.find(to, is_member=True)
 
     def met(self, contact: Contact, route: ControlAddress) -> None:
-        """Use the route from an introduction that the node has answered. A connection that is up stays as it is."""
+        """Use the route from an introduction. A direct one wins over a relay; else a connection that is up stays."""
         key = self.key_of(contact)
         self._met.add(key)
         self._guessed.pop(key, None)
-        if contact.machine:
+        if contact.machine and not any(".." in host for host in contact.hosts):  # see ``contact_of``
             if len(self._answering) >= MAX_MACHINES:
                 self._answering.clear()
             self._answering[contact.machine, contact.hosts] = route.host
         current = self.open_links.connected_route(key) if self._found.get(key) == contact else None
+        if self._found.get(key) == contact and (known := self.open_links.route_of(key)) is not None:
+            if known.way.relay and not route.way.relay:
+                current = None
+            elif route.way.relay and not known.way.relay:
+                current = known
         self._use(contact, route if current is None or current.curve_public != route.curve_public else current)
+
+    def reconnect(self, *, is_hidden: bool) -> list[str]:
+        """Replace all connections, because this node's network has changed. Returns the nodes that have a route."""
+        self._way = replace(DIRECT, epoch=self._way.epoch + 1, is_hidden=is_hidden)
+        self._introductions.clear()
+        self._answering.clear()
+        routes = self.open_links.routes()
+        for key, route in routes:
+            self.open_links.set_route(key, self._from_here(route))
+        return [key for key, _ in routes]
+
+    def _from_here(self, route: ControlAddress) -> ControlAddress:
+        if self._way is DIRECT:
+            return route
+        return replace(route, way=replace(self._way, relay=route.way.relay, proxy=route.way.proxy))
 
     def doubt(self, contact: Contact) -> None:
         """Look for another route, because the connection broke or cannot be established.
@@ -614,7 +639,7 @@ class PeerRoutes:
         key = self.key_of(contact)
         if key != contact.node_id:
             self._rivals.add(key)
-        self._found[key] = contact
+        self._found[key], route = contact, self._from_here(route)
         if self.open_links.route_of(key) != route:
             self.open_links.set_route(key, route)
         for kind, frame in self._waiting.pop(key, {}).items():
@@ -647,17 +672,21 @@ class PortProbes:
         clock: Callable[[], float],
         wait_s: float,
         answer: Callable[[str, ProbeOutcome], None],
+        limit: int = MAX_PROBES,
     ) -> None:
         """``answer(node_id, outcome)`` is always called later, not within ``probe``."""
         self._reactor = reactor
         self._clock = clock
         self._wait_s = wait_s
-        self._answer = answer
+        self._answer, self._limit = answer, limit
         self._probes: dict[str, _Probe] = {}
 
     def probe(self, node_id: str, route: ControlAddress) -> None:
         """Start connecting to the node's control port."""
-        if node_id in self._probes or len(self._probes) >= MAX_PROBES:
+        if node_id in self._probes or len(self._probes) >= self._limit:
+            return
+        if route.way.relay:  # the relay's machine says nothing about that of the node
+            self._reactor.call(partial(self._answer, node_id, ProbeOutcome.SILENT))
             return
         family, address = _address_of(route)
         try:
@@ -683,6 +712,10 @@ class PortProbes:
         for node_id in [node_id for node_id, probe in self._probes.items() if probe.deadline <= now]:
             self._close(node_id)
             self._answer(node_id, ProbeOutcome.SILENT)
+
+    def cancel(self, node_id: str) -> None:
+        if node_id in self._probes:
+            self._close(node_id)
 
     def close(self) -> None:
         """Close all probes."""

@@ -28,8 +28,12 @@ from zmesh.control.admission import AllowList
 from zmesh.control.connections import Reactor, Resolver, client_socket, is_literal, report_no_more_files
 from zmesh.control.members import Members
 from zmesh.core.introduction import (
+    MAX_DETAIL,
+    NO_ANSWER,
     AdmissionDelay,
+    Asking,
     CloseDial,
+    DialBack,
     DialEffect,
     DialFailed,
     Dialler,
@@ -44,11 +48,11 @@ from zmesh.core.introduction import (
     SeedUnanswered,
     Welcome,
 )
-from zmesh.core.membership.messages import Alive, Contact
+from zmesh.core.membership.messages import Alive, Contact, addresses_of, relays_of
 from zmesh.core.rulings import KeyNames, Standing
 from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
 from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.interfaces import ControlAddress
+from zmesh.interfaces import DIRECT, ControlAddress, Way
 from zmesh.model import now_ms
 from zmesh.process.threads import apart
 from zmesh.security import (
@@ -70,6 +74,7 @@ from zmesh.security.inventory import is_withdrawn
 from zmesh.security.keys import holder_of, key_names
 from zmesh.security.keystore import StoredNode
 from zmesh.security.rulings import Rulings
+from zmesh.transport.relay.thread import RelayThread, relayed_address
 from zmesh.transport.zeromq import (
     DIALLER_EVENTS,
     MonitorEvent,
@@ -96,7 +101,6 @@ _Address = tuple[str, int]
 FindAuthority = Callable[[], Authority | None]  # returns this machine's share in the authority, which may change
 
 REVOKED_KEYS: Final = "the keys of this machine were revoked: it needs new ones"
-MAX_DETAIL: Final = 1024  # of a rejection's text
 REVIEW_S: Final = 0.05  # between checks whether waiting requests can be answered
 MAX_WAITING: Final = 256
 RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
@@ -127,8 +131,13 @@ class IntroductionServer:
         accept: Callable[[VerifiedCertificate, IntroductionRequest], IntroductionMessage | None],
         rulings: Rulings,
         members: Callable[[], Mapping[str, Alive]],
+        answer_question: Callable[[IntroductionRequest, Callable[[DialBack], None]], None] | None = None,
     ) -> None:
-        """``accept`` returns the answer to a request with a valid certificate, or None to be called again soon."""
+        """``accept`` returns the answer to a request with a valid certificate, or None to be called again soon.
+
+        ``answer_question`` gets an accepted request that asks something, and a callback for the answer.
+        """
+        self._answer_question = answer_question
         self._rulings = rulings
         self._members = members
         self._waiting: list[_WaitingRequest] = []
@@ -218,9 +227,19 @@ class IntroductionServer:
         answer = self._accept(verified, request)
         if answer is None:
             self._wait(_WaitingRequest(routing_id, request, key, source))
-        elif isinstance(answer, Welcome) and request.rulings:
-            return replace(answer, digest=self._rulings.digest, rulings=self._lacking(request.rulings))
+        elif isinstance(answer, Welcome):
+            welcome = replace(answer, seen_at=source)
+            if request.rulings:
+                welcome = replace(welcome, digest=self._rulings.digest, rulings=self._lacking(request.rulings))
+            if not request.asking or self._answer_question is None:
+                return welcome
+            self._answer_question(request, partial(self._send_late, routing_id, welcome))
+            return None
         return answer
+
+    def _send_late(self, routing_id: bytes, welcome: Welcome, dial_back: DialBack) -> None:
+        self._send(routing_id, encode_answer(replace(welcome, dial_back=dial_back)))
+        self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
 
     def _lacking(self, digest: int) -> tuple[bytes, ...]:
         """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""
@@ -327,6 +346,8 @@ class _Dealer(Struct):
 
 class _Dial(Struct):
     port: int
+    way: Way = DIRECT
+    asking: Asking = Asking.NOTHING
     dealers: list[_Dealer] = field(default_factory=list)
 
 
@@ -380,10 +401,10 @@ class Dials:
         """The dials whose connection stands, so that an answer may still come."""
         return [number for number, dial in self._dials.items() if any(each.is_connected for each in dial.dealers)]
 
-    def open(self, dial: int, host: str, port: int) -> None:
+    def open(self, dial: int, host: str, port: int, way: Way = DIRECT, asking: Asking = Asking.NOTHING) -> None:
         """Connect to the host, and send the request once connected."""
-        self._dials[dial] = _Dial(port)
-        if is_literal(host):
+        self._dials[dial] = _Dial(port, way, asking)
+        if way.relay or is_literal(host):
             self._connect(dial, host)
         else:
             self._resolver.resolve(
@@ -427,13 +448,14 @@ class Dials:
         self.opened += 1
         self._reactor.watch(socket, partial(self._send_request, dial, address, socket), writable=True)
         self._reactor.watch(monitor.reader, partial(self._on_events, dial, address, dealer))
-        connect(socket, endpoint(*address))
+        with contextlib.suppress(OSError):  # as above
+            connect(socket, endpoint(*address), self._dials[dial].way)
 
     def _send_request(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
         if dial not in self._dials:
             return
         try:
-            dealer.send(encode_introduction(self._request()), zmq.NOBLOCK)
+            dealer.send(encode_introduction(replace(self._request(), asking=self._dials[dial].asking)), zmq.NOBLOCK)
         except zmq.Again:
             return  # not connected yet
         self._reactor.unwatch(dealer)
@@ -449,6 +471,8 @@ class Dials:
         if dial not in self._dials:
             return
         for event in dealer.monitor.events():
+            if dial not in self._dials:
+                return
             if event.event == zmq.EVENT_DISCONNECTED:
                 dealer.is_connected, dealer.is_broken = False, True
             if event.event == zmq.EVENT_CONNECTED:
@@ -501,9 +525,16 @@ class Introductions:
         allowed: AllowList,
         incidents: IncidentLog,
         clock: Callable[[], float],
+        relays: RelayThread,
+        welcomed: Callable[[Welcome], None],
+        look: Callable[[Contact], None],
         is_informed: bool = True,
     ) -> None:
-        """``is_informed`` means that this machine knows all revocations, because it was not offline."""
+        """``is_informed`` means that this machine knows all revocations, because it was not offline.
+
+        ``look`` searches a direct way to a node that is dialled through its relays.
+        """
+        self._relays, self._welcomed, self._look = relays, welcomed, look
         self._admission_delay = AdmissionDelay(clock(), is_informed=is_informed)
         self._held: list[tuple[int, _Address, Welcome]] = []  # from nodes that may be revoked
         self._mesh_id = identity.mesh_id
@@ -518,7 +549,7 @@ class Introductions:
             identity,
             reactor,
             incidents,
-            self._request,
+            self.request,
             self._on_answer,
             self._on_failure,
             self._on_unresolved,
@@ -561,9 +592,18 @@ class Introductions:
                 self._on_welcome(dial, address, welcome)
 
     def introduce(self, contact: Contact) -> None:
-        """Connect to this node at all its addresses."""
-        near = (LOOPBACK,) if contact.machine and contact.machine == self._members.record.machine else ()
-        self._do(self._dialler.dial_node(self._clock(), contact, (*near, *contact.hosts)))
+        """Connect to this node at all its addresses, or through all its relays."""
+        addresses, relays = addresses_of(contact), relays_of(contact)
+        if contact.machine and contact.machine == self._members.record.machine:
+            addresses.insert(0, (LOOPBACK, contact.introduction_port))
+        elif relays:
+            addresses = [relayed_address(contact, via) for via in relays]
+            self._look(contact)
+        self._do(self._dialler.dial_node(self._clock(), contact, addresses))
+
+    def start_anew(self) -> None:
+        """Begin all dials again, because this node's network has changed."""
+        self._do(self._dialler.start_anew(self._clock()))
 
     def dial(self, host: str, port: int, *, persistent: bool) -> None:
         """Connect to the node at this address."""
@@ -611,7 +651,8 @@ class Introductions:
         for host, port in addresses:
             self.dial(host, port, persistent=False)
 
-    def _request(self) -> IntroductionRequest:
+    def request(self) -> IntroductionRequest:
+        """The message with which this node introduces itself."""
         members = self._members
         return IntroductionRequest(
             (CONTROL_VERSION,),
@@ -636,7 +677,7 @@ class Introductions:
         if isinstance(answer, Welcome):
             self._on_welcome(dial, address, answer)
         elif isinstance(answer, Rejection) and answer.code == "self":
-            self._do(self._dialler.rejected(self._clock(), dial, "self", answer.detail))
+            self._do(self._dialler.rejected(self._clock(), dial, "self", NO_ANSWER))
         elif isinstance(answer, Rejection) and answer.code == "superseded":
             self._on_superseded(dial, address, answer)
         elif isinstance(answer, Rejection):
@@ -671,7 +712,7 @@ class Introductions:
             reason = f"the certificate is for {verified.name}, not {contact.node_id}"
             self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
         elif refused == "self":
-            self._do(self._dialler.rejected(self._clock(), dial, "self", ""))
+            self._do(self._dialler.rejected(self._clock(), dial, "self", NO_ANSWER))
         elif refused and self._members.ended_in(contact) == contact.incarnation:  # its goodbye overtook its welcome
             self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
         elif refused:
@@ -682,6 +723,7 @@ class Introductions:
             self._proved[contact.node_id] = (verified, welcome.certificate)
             self._do(self._dialler.answered(self._clock(), dial, contact, address[0]))
             self._proved.clear()
+            self._welcomed(welcome)
 
     def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
         where = endpoint(*address)
@@ -692,6 +734,8 @@ class Introductions:
         self._do(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
 
     def _on_failure(self, dial: int, address: tuple[str, int], failure: Failure) -> None:
+        if self._relays.way_to(address[0]).relay:
+            return  # the relay has lost the node
         if failure is Failure.HUNG_UP:
             self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
             if self._hang_ups[dial] >= FAILURES_REPORTED:
@@ -707,7 +751,7 @@ class Introductions:
         for effect in effects:
             match effect:
                 case OpenDial(dial, host, port):
-                    self._dials.open(dial, host, port)
+                    self._dials.open(dial, host, port, self._relays.way_to(host))
                 case CloseDial(dial):
                     self._hang_ups.pop(dial, None)
                     self._dials.close(dial)
@@ -726,7 +770,8 @@ class Introductions:
         self.completed += 1
         # The control port is the one after the introduction port, at the address that answered (specification, section
         # 1).
-        self._members.introduced(verified, certificate, contact, ControlAddress(host, port + 1, verified.curve_public))
+        route = ControlAddress(host, port + 1, verified.curve_public, self._relays.way_to(host))
+        self._members.introduced(verified, certificate, contact, route)
 
 
 # -- enrolment: a new machine asks the creator of its invitation, before its node starts -------------------------------

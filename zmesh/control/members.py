@@ -7,7 +7,7 @@ through ``PeerRoutes``, and reports changes to the rest of the process through `
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import Final, TypeVar
 
@@ -34,6 +34,7 @@ from zmesh.core.membership.messages import (
     ProbeOutcome,
     ProbePort,
     Proposal,
+    RelayPart,
     Renumber,
     ReportIncident,
     RulingsChanged,
@@ -42,6 +43,7 @@ from zmesh.core.membership.messages import (
     ViewNotice,
     ViewRequest,
     ViewUpdate,
+    addresses_of,
     contact_of,
 )
 from zmesh.core.membership.view import View
@@ -71,6 +73,7 @@ READ_OUT_S: Final = 0.5  # after a node is cut off: by then, all that it had sen
 CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is recorded
 T = TypeVar("T")
 GONE_MS: Final = 60_000  # a node that gets no answer from this one leaves its view, and comes back, again and again
+LOST_AT_ONCE: Final = 8  # one that answers is enough
 HEARD_MS: Final = 1500  # a node heard within this time is alive: an introduction takes longer than this to fail
 
 
@@ -169,6 +172,7 @@ class Members:
         introduce: Callable[[Contact], None],
         lost: Callable[[str], None],
         at_the_door: Callable[[], int],
+        record_came: Callable[[NodeRecord], None] = lambda record: None,
     ) -> None:
         """``introduce`` connects to a node at all its addresses. ``lost`` is called when a member has died or left.
 
@@ -183,6 +187,7 @@ class Members:
         self.received = 0  # frames
         self.rulings = MemberRulings(rulings, verifier, record.node_id, incidents)
         self.machine = Membership(own, settings, notary, random, record=encode_record(record), rulings=self.rulings)
+        self.machine.state.is_excused = self._is_excused
         allowed.when_expelled(self._expelled)
         allowed.when_admitted(self._admitted)
         self._router, self._reactor = router, reactor
@@ -193,7 +198,7 @@ class Members:
         self._clock = clock
         self.plane_state = plane_state
         self._notify = notify
-        self._lost = lost
+        self._lost, self._introduce, self._tell_record = lost, introduce, record_came
         self._routes = PeerRoutes(links, allowed, clock, timings.redial_interval_s, introduce, self._incarnation_of)
         self._outgoing = Outgoing(record.node_id, self._routes, incidents, clock)
         self._notices = MemberNotices(
@@ -242,6 +247,15 @@ class Members:
     def awaited(self) -> set[str]:
         """See ``Control.awaited``. Safe on any thread."""
         return self._notices.awaited().union(self.machine.hosts())
+
+    def records(self) -> Iterator[NodeRecord]:
+        """The records of the other members, as far as they have arrived."""
+        return filter(None, map(self._notices.record_of, self.view.members))
+
+    def _is_excused(self, node_id: str) -> bool:
+        """An earlier version cannot call through a relay. Those that it can dial know whether it lives."""
+        record = self._notices.record_of(node_id) if self.record.via else None
+        return record is not None and record.relay_part == RelayPart.UNKNOWN
 
     def refuses(self, contact: Contact) -> str:
         """See ``Membership.refuses``."""
@@ -424,14 +438,30 @@ class Members:
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
         if tried is None or not is_current or reason != NO_ANSWER:
             return
+        host = next((host for host, _ in addresses_of(tried)), "any address")
+        self.cannot_dial(tried, f"does not answer at {host}")
+
+    def cannot_dial(self, contact: Contact, trouble: str) -> None:
+        """Report a node to which there is no way, if it is heard."""
+        node_id, first = contact.node_id, contact.introduction_port
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
-        first, host = tried.introduction_port, next(iter(tried.hosts), "any address")
         reason = (
-            f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
-            f"{first + PORTS_PER_NODE - 1} in the firewall of its machine"
+            f"{node_id} reaches this node, but {trouble}: open its ports {first} to {first + PORTS_PER_NODE - 1} in "
+            "the firewall of its machine. A node behind a NAT needs this version of zmesh, and a member that relays"
         )
         self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
+
+    def reconnect(self, *, is_hidden: bool) -> None:
+        """Replace all connections after a change of this node's network, and look for lost members at once."""
+        state = self.machine.state
+        for node_id in self._routes.reconnect(is_hidden=is_hidden):
+            self._notices.settle(node_id)
+            member = state.member(node_id)
+            if member is not None and member.contact.machine != self.record.machine:
+                self._routes.doubt(member.contact)
+        for alive in list(state.lost.values())[-LOST_AT_ONCE:]:
+            self._introduce(alive.contact)
 
     def superseded(self, above: int) -> bool:
         """Handle a refused introduction: the mesh remembers a later start of this node, with the incarnation ``above``.
@@ -631,6 +661,9 @@ class Members:
         except ProtocolViolation as violation:
             reason = f"the record of {alive.node_id} was dropped: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
+        else:
+            if (known := self._notices.record_of(alive.node_id)) is not None and known.via:
+                self._tell_record(known)
 
 
 NEWCOMER_S: Final = 10.0  # how long a new member may refuse our connections because it has no view yet

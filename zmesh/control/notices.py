@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from zmesh.core.membership.messages import Alive, MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import ProtocolViolation
-from zmesh.interfaces import ControlAddress, PeerNotice
+from zmesh.interfaces import DIRECT, ControlAddress, PeerNotice
 from zmesh.wire.control import known_record
 
 ENDS: Final = (MemberEventKind.DIED, MemberEventKind.LEFT)
@@ -21,7 +21,7 @@ class _KnownMember(Struct):
     record: NodeRecord | None = None  # the record that belongs to the latest statement, once it has arrived
     pending: MemberEventKind | None = None
     reason: str = ""
-    host: str = ""  # the address in the last notice
+    route: ControlAddress | None = None  # in the last notice
     is_unreachable: bool = False  # it has answered at none of its addresses
 
 
@@ -53,6 +53,11 @@ class MemberNotices:
         """The members that were not reported yet, and may be soon. Safe on any thread."""
         members = list(self._members.values())
         return {each.alive.node_id for each in members if each.announced is None and not each.is_unreachable}
+
+    def record_of(self, node_id: str) -> NodeRecord | None:
+        """The latest record of a member that has arrived."""
+        member = self._members.get(node_id)
+        return None if member is None else member.record or member.announced
 
     def unreachable(self, node_id: str) -> None:
         """The node has answered at none of its addresses."""
@@ -93,13 +98,19 @@ class MemberNotices:
         route = self._route_of(node_id)
         if member is None or member.record is None or (route is None and not self._is_wide()):
             return
-        host = route.host if route is not None else ""
         if member.pending is not None:
             kind, reason, member.pending, member.reason = member.pending, member.reason, None, ""
             member.announced = member.record
             self._give(kind, member.announced, reason)
-        elif member.announced is not None and host != member.host:
-            self._give(MemberEventKind.CHANGED, member.announced, f"reached at {host} now")
+        elif member.announced is not None and route != member.route:
+            where = (
+                "at no address"
+                if route is None
+                else f"through {route.way.relay}"
+                if route.way.relay
+                else f"at {route.host}"
+            )
+            self._give(MemberEventKind.CHANGED, member.announced, f"reached {where} now")
 
     def _note(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
         if member is None:
@@ -117,7 +128,7 @@ class MemberNotices:
         route = self._route_of(node_id)
         host = route.host if route is not None else ""
         if node_id in self._members and kind is not MemberEventKind.SUSPECTED:  # no connection is made for this notice
-            self._members[node_id].host = host
+            self._members[node_id].route = route
         self._notify(
             PeerNotice(
                 event=MemberEvent(kind, record, reason, has_ended),
@@ -126,5 +137,7 @@ class MemberNotices:
                 fingerprint=self._fingerprint_of(node_id),
                 is_wide=self._is_wide(),
                 members=self._size(),
+                shift=route.port - record.control_port if route is not None else 0,
+                way=route.way if route is not None else DIRECT,
             )
         )

@@ -24,7 +24,7 @@ from msgspec import Struct
 from zmesh.config import PORTS_PER_NODE, NetworkConfig, parse_listen, slowness_of
 from zmesh.control.introduction import RevokedKeys, enrol, renew
 from zmesh.control.thread import ControlPlane
-from zmesh.core.membership.messages import AuthorityPart, NodeRecord, Tenure
+from zmesh.core.membership.messages import AuthorityPart, NodeRecord, RelayPart, Tenure
 from zmesh.core.trust import CLOCK_GRACE_MS, show_span
 from zmesh.discovery.addresses import (
     Announcement,
@@ -149,6 +149,7 @@ class OpenZmqPlanes:
             tls_socket=self._tls_socket,
             least_wait_s=config.effective_timings.least_wait_s,
             slowness=slowness,
+            relays=self.control.relays,
         )
 
     def _make_control(self, notify: Callable[[ControlNotice], None]) -> ControlPlane:
@@ -209,6 +210,7 @@ class OpenZmqPlanes:
             tenure=Tenure.WORKER if is_worker() else Tenure.UNKNOWN,
             authority=self._credentials.authority_part(),
             tls_port=self._tls_socket.getsockname()[1] if self._tls_socket is not None else 0,
+            relay_part=RelayPart.OFFERS if self._config.relay and not self._config.client else RelayPart.DECLINES,
         )
 
     def new_search(
@@ -271,6 +273,8 @@ class OpenZmqPlanes:
     async def close(self) -> None:
         """Waits until ZeroMQ has sent its remaining frames."""
         await in_thread(self._context.term)
+        if self.control.relays.is_running:
+            await in_thread(self.control.relays.stop)
         listening_ports.difference_update(range(self._bound.base_port, self._bound.base_port + PORTS_PER_NODE))
         if not listening_ports:
             peer_endpoints.clear()

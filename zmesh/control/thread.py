@@ -12,22 +12,27 @@ import random
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import ClassVar, Final, Unpack
 
 import zmq
 
-from zmesh.config import Timings, slowness_of
+from zmesh.config import Timings, membership_settings, slowness_of
 from zmesh.control.admission import AdmittedNode, AllowList, ListenerMonitor, ZapHandler
 from zmesh.control.connections import ControlLinks, Reactor
+from zmesh.control.direct import DirectChecks
 from zmesh.control.introduction import FindAuthority, Introductions, IntroductionServer
 from zmesh.control.members import Members
-from zmesh.core.membership.messages import NodeRecord, RecordChanges
+from zmesh.control.relays import OwnReach, PeerReach
+from zmesh.core.introduction import DialBack
+from zmesh.core.membership.messages import NodeRecord, RecordChanges, Via, addresses_of
 from zmesh.errors import check
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
-from zmesh.interfaces import ControlNotice, Loads, SharedPlaneState
+from zmesh.interfaces import ControlAddress, ControlNotice, Loads, RelaysNotice, SharedPlaneState
 from zmesh.messaging import mailbox
 from zmesh.model import now_ms
 from zmesh.process.alarms import PULSE_S, earliest, pulse_s
@@ -36,7 +41,9 @@ from zmesh.security import Identity, Verifier
 from zmesh.security.certificates import check_signature
 from zmesh.security.rulings import Rulings
 from zmesh.statistics import ControlStatistics
-from zmesh.transport.zeromq import BoundSockets
+from zmesh.transport.relay.server import RelayLimits
+from zmesh.transport.relay.thread import OwnPorts, RelayThread
+from zmesh.transport.zeromq import BoundSockets, bound_host
 from zmesh.wire.control import remembered_alive, remembered_record
 
 logger = logging.getLogger("zmesh.control")
@@ -80,6 +87,8 @@ class ControlPlane:
         self._incidents = IncidentLog(notify)
         self.allowed = AllowList()
         self.zap = ZapHandler(context, self.allowed, self._incidents, now_ms, slowness=slowness_of(timings))
+        keys = (identity.curve_public, identity.curve_secret)
+        self.relays = RelayThread(identity.node_id, keys, IncidentLog(notify), timings.dead_after_s, RelayLimits())
         self.loop: ControlLoop | None = None
         self._thread: threading.Thread | None = None
 
@@ -102,6 +111,7 @@ class ControlPlane:
             plane_state=self._plane_state,
             rulings=self._rulings,
             is_informed=self._is_informed(),
+            relays=self.relays,
         )
         # Starting a thread is a full memory fence, which ZeroMQ requires when a socket moves to another thread.
         self._thread = threading.Thread(target=self.loop.run, name="zmesh-control", daemon=True)
@@ -150,6 +160,10 @@ class ControlPlane:
         """Check whether a node is alive after a data connection to it broke."""
         self.call(lambda loop: loop.members.disconnected(node_id))
 
+    def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
+        """See ``OwnReach.ask_to_dial``. ``done`` runs on the control thread."""
+        self.call(lambda loop: loop.own_reach.ask_to_dial(node_id, done))
+
     def report_loads(self, loads: Loads) -> None:
         """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""
         self._plane_state.own_loads = loads
@@ -163,7 +177,7 @@ class ControlPlane:
         members = self.loop.members.machine.view.members if self.loop is not None else {}  # a view is immutable
         own = self._identity.node_id
         contacts = [alive.contact for node_id, alive in members.items() if node_id != own]
-        return {(host, contact.introduction_port) for contact in contacts for host in contact.hosts}
+        return {address for contact in contacts for address in addresses_of(contact)}
 
     def last_heard_ms(self, node_id: str) -> int | None:
         """The time of a node's last sign of life (see ``NodeInfo``), in ms since the epoch."""
@@ -172,7 +186,9 @@ class ControlPlane:
     def awaited(self) -> set[str]:
         """See ``zmesh.planes.Control``."""
         loop = self.loop
-        return loop.members.awaited() | loop.introductions.answering() if loop is not None else set()
+        if loop is None:
+            return set()
+        return loop.members.awaited() | loop.introductions.answering() | loop.own_reach.awaited()
 
     def problems(self) -> list[Incident]:
         """The lasting faults that the control thread has found."""
@@ -190,7 +206,7 @@ class ControlPlane:
             dials_opened=loop.introductions.opened if loop is not None else 0,
             introductions=loop.introductions.completed if loop is not None else 0,
             enrolments=loop.server.enrolments if loop is not None else 0,
-            incidents=self._incidents.counts(),
+            incidents=dict(Counter(self._incidents.counts()) + Counter(self.relays.incidents.counts())),
             members=len(loop.members.view) if loop is not None else 0,
             view_digest=loop.members.view.digest if loop is not None else 0,
         )
@@ -366,8 +382,9 @@ class ControlLoop:
         plane_state: SharedPlaneState,
         rulings: Rulings,
         is_informed: bool,
+        relays: RelayThread,
     ) -> None:
-        self._bound = bound
+        self._bound, self._notify = bound, notify
         self.zap = zap
         self._incidents = incidents
         self._reactor = Reactor()
@@ -397,6 +414,7 @@ class ControlLoop:
             introduce=lambda contact: self.introductions.introduce(contact),
             lost=lambda node_id: self.introductions.lost(node_id),
             at_the_door=lambda: self.listeners[0].connections,
+            record_came=lambda record: self.own_reach.record_came(record),
         )
         self.introductions = Introductions(
             context=context,
@@ -409,8 +427,12 @@ class ControlLoop:
             allowed=allowed,
             incidents=incidents,
             clock=time.monotonic,
+            relays=relays,
+            welcomed=lambda welcome: self.own_reach.welcomed(welcome),
+            look=lambda contact: self._peer_reach.look(contact),
             is_informed=is_informed,
         )
+        self._add_reach(context, identity, timings, relays, random)
         self.server = IntroductionServer(
             bound.introduction,
             identity,
@@ -421,6 +443,7 @@ class ControlLoop:
             self.introductions.accept,
             rulings,
             lambda: self.members.view.members,
+            self._peer_reach.answer,
         )
         # Of the four ports, only connections to the control port show whether a node is alive.
         closed = (_ignore, self.members.connection_closed, _ignore, _ignore)
@@ -439,6 +462,63 @@ class ControlLoop:
         self._tidy_at = time.monotonic() + RETURN_S
         self._ends_at = float("inf")
         self._says_goodbye = False
+
+    def _add_reach(
+        self,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        timings: Timings,
+        relays: RelayThread,
+        random: random.Random,
+    ) -> None:
+        """Create the parts for nodes that cannot be dialled."""
+        settings, reactor, record = membership_settings(timings), self._reactor, self.members.record
+        self._relays = relays
+        self._checks = DirectChecks(
+            context, identity, reactor, self._incidents, time.monotonic, self.introductions.request, settings.slowness
+        )
+        self.own_reach = OwnReach(
+            context=context,
+            identity=identity,
+            reactor=reactor,
+            members=self.members,
+            links=self.links,
+            introductions=self.introductions,
+            thread=relays,
+            settings=settings,
+            incidents=self._incidents,
+            random=random,
+            clock=time.monotonic,
+            announce=self._announce_relays,
+        )
+        self._peer_reach = PeerReach(
+            members=self.members,
+            links=self.links,
+            introductions=self.introductions,
+            checks=self._checks,
+            thread=relays,
+            settings=settings,
+            incidents=self._incidents,
+            clock=time.monotonic,
+        )
+        tls_offset = record.tls_port and record.tls_port - record.introduction_port
+        relays.attach(
+            OwnPorts(bound_host(self._bound.control), self._bound.base_port, tls_offset),
+            self.members.allowed.name_of,
+            self._route_to,
+            lambda relay, state: self.call(partial(self.own_reach.line_changed, relay, state)),
+        )
+
+    def _announce_relays(self, via: tuple[Via, ...]) -> None:
+        self.update_record({"via": via})
+        self._notify(RelaysNotice(via))
+
+    def _route_to(self, node_id: str) -> ControlAddress | None:
+        """Safe in any thread. If there is no route, there may be one at the next call."""
+        route = self.links.route_of(node_id)
+        if route is None:
+            self.call(partial(self.members.find, node_id))
+        return route
 
     def run(self) -> None:
         """Run the control thread until ``stop``."""
@@ -465,9 +545,13 @@ class ControlLoop:
             self.members.leave()
 
     def update_record(self, changes: RecordChanges) -> None:
-        self.members.update_record(self.members.record.changed(**changes))
+        before = self.members.record
+        self.members.update_record(before.changed(**changes))
         if "incarnation" in changes:
             self.introductions.ask_again()
+        has_moved = not set(before.hosts).issubset(self.members.record.hosts)
+        if has_moved or "incarnation" in changes:
+            self.own_reach.start_anew(has_moved=has_moved)
 
     def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
         """Connect to the nodes at these addresses."""
@@ -483,6 +567,7 @@ class ControlLoop:
         return self._ends_at < float("inf") and (not self.links.has_waiting or self._ends_at <= time.monotonic())
 
     def _cut(self, node: AdmittedNode, _reason: str) -> None:
+        self._relays.expel(node.node_id)
         addresses = self.zap.take_addresses_of(node.curve_public)
         for listener in self.listeners[1:]:  # connections to the introduction port last only for one request
             listener.cut(addresses)
@@ -516,6 +601,8 @@ class ControlLoop:
             members.own_deadline(),
             self.introductions.next_deadline(),
             self.server.next_deadline(),
+            self._checks.next_deadline(),
+            self.own_reach.next_deadline(),
             self._review_at if self._has_news or members.has_news else None,
             self._pulse_at + self._pulse_s * EARLY_SHARE,
             self._ends_at,
@@ -544,6 +631,8 @@ class ControlLoop:
         due = self.server.next_deadline()
         if due is not None and due <= now:
             self.server.handle_timeout()
+        self._checks.handle_timeout()
+        self.own_reach.handle_timeout()
         is_pulse = now >= self._pulse_at + self._pulse_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
         if is_pulse:
             self._pulse_at = now + self._pulse_s
@@ -556,15 +645,18 @@ class ControlLoop:
 
     def _review(self, now: float) -> None:
         """Runs once a second while something happens or is open, and else at each pulse."""
-        self._review_at = now + REVIEW_INTERVAL_S
+        self._review_at, is_hidden = now + REVIEW_INTERVAL_S, False
         if self.members.next_deadline() is not None:
             self.members.review(now)
+            self._peer_reach.review(now)
+            is_hidden = self.own_reach.review(now)
         self.zap.review()
         are_all_up = self.links.review()
         for listener in self.listeners:
             listener.review()
         self._incidents.review()
-        self._has_news = self.zap.is_waiting or not are_all_up or any(each.unfinished for each in self.listeners)
+        is_unfinished = any(each.unfinished for each in self.listeners)
+        self._has_news = self.zap.is_waiting or not are_all_up or is_unfinished or is_hidden
 
     def _tidy(self) -> None:
         """Statements come from several nodes within seconds. The caches would keep those of all changes ever since."""
@@ -579,6 +671,8 @@ class ControlLoop:
     def _close(self) -> None:
         self.links.close_all(flush=self._says_goodbye)
         self.introductions.close()
+        self.own_reach.close()
+        self._checks.close()
         self.members.close()
         for monitor in self._bound.monitors:
             monitor.close()

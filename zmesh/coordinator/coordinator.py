@@ -41,6 +41,7 @@ from zmesh.interfaces import (
     PeerAddress,
     PeerNotice,
     PolicyNotice,
+    RelaysNotice,
     RenumberNotice,
     RolesNotice,
     endpoint_of,
@@ -155,7 +156,7 @@ class Coordinator:
             self._expel(notice.node_id, notice.reason)
         elif isinstance(notice, PolicyNotice):
             self._take_policy(notice.order)
-        elif not isinstance(notice, RolesNotice):  # which ``note`` has handled
+        elif not isinstance(notice, RolesNotice | RelaysNotice):  # which ``note`` has handled
             self._incident(notice)
 
     def _take_peer(self, notice: PeerNotice) -> None:
@@ -166,9 +167,10 @@ class Coordinator:
             self._links.forget_sessions(record.node_id, f"node {record.node_id} has restarted")
         is_known = self._registry.incarnation_of(record.node_id) == record.incarnation
         was_dead = is_known and not self._registry.is_alive(record.node_id)
+        relay = notice.way.relay
         # the first address that the node states, until one has answered
-        host = notice.host or next(iter(record.hosts), "")
-        self._registry._apply(event, host, notice.fingerprint)
+        host = ("" if relay else notice.host) or next(iter(record.hosts), "")
+        self._registry._apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
         self._partitions.take(event)
         if event.kind not in (MemberEventKind.SUSPECTED, MemberEventKind.DIED, MemberEventKind.LEFT):
             self._connect(record, notice)
@@ -275,8 +277,8 @@ class Coordinator:
 def _address(notice: PeerNotice, port: int, tls_port: int = 0) -> PeerAddress | None:
     if not notice.host:
         return None
-    tls = (notice.host, tls_port) if tls_port else None
-    return PeerAddress(endpoint_of(notice.host, port), notice.curve_public, tls)
+    tls = (notice.host, tls_port + notice.shift) if tls_port else None
+    return PeerAddress(endpoint_of(notice.host, port + notice.shift), notice.curve_public, tls, notice.way)
 
 
 # -- addresses of members ----------------------------------------------------------------------------------------------

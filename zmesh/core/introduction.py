@@ -5,8 +5,9 @@ The rules are in docs/spec/02-control-plane.md, section 3.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta, Struct, field
 
@@ -16,6 +17,7 @@ from zmesh.core.membership.messages import (
     CertificateChain,
     Contact,
     Count,
+    Label,
     MachineId,
     Name,
     RulingData,
@@ -35,6 +37,28 @@ if TYPE_CHECKING:
 RulingList = Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
 
 
+MAX_DETAIL: Final = 1024  # of a sentence for users
+MAX_HINTS: Final = 4
+
+
+class Asking(enum.IntEnum):
+    """A question that comes with an introduction (docs/spec/16-relays.md)."""
+
+    NOTHING = 0
+    DIAL_BACK = 1  # can you dial me?
+    RELAY = 2  # will you relay for me?
+
+
+class DialBack(Struct, array_like=True, frozen=True):
+    """The answer to such a question."""
+
+    # why the dialler cannot be dialled; "" if it can, and None if that was not tried
+    trouble: Annotated[str, Meta(max_length=MAX_DETAIL)] | None = None
+    relays: Annotated[tuple[Contact, ...], Meta(max_length=MAX_HINTS)] = ()  # others that the answering node can dial
+    offers_relay: bool = False
+    offset: Annotated[int, Meta(ge=0, le=9)] = 0  # its open port for relaying, counted from its first one; 0 for none
+
+
 class IntroductionRequest(Struct, array_like=True, frozen=True, tag=16):
     """Identify this node, with proof, and ask to be accepted."""
 
@@ -44,6 +68,7 @@ class IntroductionRequest(Struct, array_like=True, frozen=True, tag=16):
     certificate: CertificateChain
     contact: Contact
     rulings: Unsigned = 0  # digest of the rulings that the dialler knows
+    asking: Count = 0  # an ``Asking``
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
@@ -54,13 +79,15 @@ class Welcome(Struct, array_like=True, frozen=True, tag=17):
     contact: Contact
     digest: Unsigned = 0  # of the rulings that the sender knows
     rulings: RulingList = ()
+    seen_at: Label = ""  # the address from which the request came
+    dial_back: DialBack | None = None
 
 
 class Rejection(Struct, array_like=True, frozen=True, tag=18):
     """Refuse the dialler."""
 
     code: Word
-    detail: Annotated[str, Meta(max_length=1024)]  # a sentence for users
+    detail: Annotated[str, Meta(max_length=MAX_DETAIL)]
     # for "superseded": the incarnation in which that node ended; 0 while a node of that name lives
     incarnation: Count = 0
     rulings: RulingList = ()
@@ -210,6 +237,7 @@ class Dialler:
         self._random = random
         self._targets: dict[_Key, _Target] = {}
         self._of_dial: dict[int, _Target] = {}
+        self._ports: dict[int, int] = {}  # by open dial
         self._last_dial = 0
         self._now = float("-inf")
         self._effects: list[DialEffect] = []
@@ -223,10 +251,11 @@ class Dialler:
         """Whether an answer to this dial still matters."""
         return dial in self._of_dial
 
-    def dial_node(self, now: float, contact: Contact, hosts: Sequence[str]) -> list[DialEffect]:
-        """Dial the node at all these hosts. This replaces a running dial of it at other hosts."""
+    def dial_node(self, now: float, contact: Contact, hosts: Sequence[str | tuple[str, int]]) -> list[DialEffect]:
+        """Dial the node at all these hosts, some with another port. This replaces a running dial at other ones."""
         self._begin(now)
-        addresses = tuple((host, contact.introduction_port) for host in dict.fromkeys(hosts))[:MAX_DIALS]
+        places = ((host, contact.introduction_port) if isinstance(host, str) else host for host in hosts)
+        addresses = tuple(dict.fromkeys(places))[:MAX_DIALS]
         previous = self._targets.get(contact.node_id)
         if previous is None or previous.addresses != addresses:
             if previous is not None:
@@ -257,7 +286,7 @@ class Dialler:
         self._begin(now)
         target = self._of_dial.get(dial)
         if target is not None and target.key in (contact.node_id, *target.addresses):
-            port = next(port for _, port in target.addresses)
+            port = self._ports[dial]
             self._finish(target, contact.node_id)
             self._effects.append(DialSucceeded(contact, host, port))
         elif target is not None:
@@ -295,6 +324,15 @@ class Dialler:
                 target.answered_by = ""
                 target.failures = 0
                 self._retry_later(target)
+        return self._end()
+
+    def start_anew(self, now: float) -> list[DialEffect]:
+        """Process a change of this node's network: begin all running and planned dials again, at once."""
+        self._begin(now)
+        for target in self._targets.values():
+            if target.dials or target.retry_at is not None:
+                self._close(target)
+                target.retry_at, target.failures, target.is_waiting = None, 0, True
         return self._end()
 
     def is_overdue(self, dial: int) -> bool:
@@ -337,12 +375,12 @@ class Dialler:
         for host, port in target.addresses:
             self._last_dial += 1
             target.dials.append(self._last_dial)
-            self._of_dial[self._last_dial] = target
+            self._of_dial[self._last_dial], self._ports[self._last_dial] = target, port
             self._effects.append(OpenDial(self._last_dial, host, port))
 
     def _close(self, target: _Target) -> None:
         for dial in target.dials:
-            del self._of_dial[dial]
+            del self._of_dial[dial], self._ports[dial]
             self._effects.append(CloseDial(dial))
         target.dials.clear()
         target.is_waiting = False
@@ -358,7 +396,7 @@ class Dialler:
     def _fail_dial(self, target: _Target, dial: int, reason: str) -> None:
         target.reason = reason
         target.dials.remove(dial)
-        del self._of_dial[dial]
+        del self._of_dial[dial], self._ports[dial]
         self._effects.append(CloseDial(dial))
         if not target.dials:
             self._fail(target)

@@ -288,8 +288,10 @@ class ListedNode:
         "is_self",
         "liveness",
         "record",
+        "relay",
         "routable",
         "seen_ms",
+        "shift",
     )
 
     def __init__(self, record: NodeRecord, host: str, fingerprint: str, *, is_self: bool = False) -> None:
@@ -302,6 +304,8 @@ class ListedNode:
         self.liveness = NodeStatus.ACTIVE  # ACTIVE, INACTIVE or DISCONNECTED: what the membership has seen
         self.has_left = False  # it has announced that it leaves
         self.routable = True
+        self.relay = ""  # see ``NodeInfo``
+        self.shift = 0  # see ``PeerNotice``
         self.heard_ms = 0  # never
         self.seen_ms = 0  # when its agents were last listed here
 
@@ -318,7 +322,7 @@ class ListedNode:
             node_id=record.node_id,
             status=self.status,
             address=self.host,
-            port=record.introduction_port,
+            port=record.introduction_port + self.shift,
             incarnation=record.incarnation,
             last_heartbeat=heard_ms,
             agents=tuple(sorted(self.agents)),
@@ -328,6 +332,8 @@ class ListedNode:
             zone=record.zone,
             connection=connection,
             has_left=self.has_left,
+            relays=tuple(via.relay for via in record.via),
+            relay=self.relay,
         )
 
     def agent(self, record: AgentRecord, heard_ms: int) -> AgentNode:
@@ -336,7 +342,7 @@ class ListedNode:
             node_id=self.record.node_id,
             agent_id=record.agent_id,
             address=self.host,
-            port=self.record.data_port,
+            port=self.record.data_port + self.shift,
             capabilities=list(record.capabilities),
             status=_agent_status(self.status, record.healthy),
             last_heartbeat=heard_ms,
@@ -598,7 +604,7 @@ class Registry:
         node = self._nodes.get(node_id)
         if node is None or node.is_self or node.record.client or node.liveness is NodeStatus.DISCONNECTED:
             return ""
-        return endpoint_of(node.host, node.record.introduction_port) if node.host else ""
+        return endpoint_of(node.host, node.record.introduction_port + node.shift) if node.host else ""
 
     # -- where messages go -------------------------------------------------------------------------------------------
 
@@ -738,7 +744,7 @@ class Registry:
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
         self._replace_agents(node, record.agents, has_moved=old.data_port != record.data_port)
 
-    def _apply(self, event: MemberEvent, host: str, fingerprint: str) -> None:
+    def _apply(self, event: MemberEvent, host: str, fingerprint: str, shift: int = 0, relay: str = "") -> None:
         """Apply a change of the membership."""
         record = event.record
         node = self._nodes.get(record.node_id)
@@ -747,6 +753,7 @@ class Registry:
         if node is None:
             node = self._nodes[record.node_id] = ListedNode(record, host, fingerprint)
         node.host, node.fingerprint = host or node.host, fingerprint or node.fingerprint
+        node.shift, node.relay = shift, relay
         node.liveness = LIVENESS_AFTER.get(event.kind, node.liveness)
         node.has_left = event.kind is MemberEventKind.LEFT or (
             node.has_left and node.liveness is NodeStatus.DISCONNECTED

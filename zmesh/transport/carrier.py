@@ -27,6 +27,7 @@ from zmesh.process.system import clock_with_sleep, has_abstract_sockets
 from zmesh.process.tasks import Tasks
 from zmesh.security.keys import fingerprint_of
 from zmesh.transport.incoming import IncomingConnections
+from zmesh.transport.relay.thread import RelayThread
 from zmesh.transport.tls import TlsConnection, TlsListener
 from zmesh.transport.unix_sockets import UnixConnection, UnixListener, UnixSubscribers
 from zmesh.transport.zeromq import CurveKeys, DealerTransport, RouterInbound, SubSocket, XpubOutlet
@@ -101,7 +102,7 @@ class PeerTransport:
         self._retry_s = RETRY.first_s
         is_tried = self._try_direct()
         if not is_tried:
-            self._dealer.open(address.endpoint, address.curve_public)
+            self._dealer.open(address.endpoint, address.curve_public, address.way)
         self.is_open = True
         self._opened[self._fingerprint] = self
         if not is_tried:
@@ -123,7 +124,7 @@ class PeerTransport:
     def _try_direct(self) -> bool:
         """Start a direct connection. Returns whether there is an address to try, which may belong to another node."""
         self._stop_timer()
-        public_key, tls = self._address.curve_public, self._address.tls
+        public_key, tls, way = self._address.curve_public, self._address.tls, self._address.way
         callbacks = (self._welcomed, self._dealer.close, self._direct_ended)
         patience_s = max(PATIENCE_S, self._least_wait_s)
         if self._may_use_unix:
@@ -132,7 +133,14 @@ class PeerTransport:
         if self._direct is None and self._may_use_tls and tls is not None:
             with suppress(OSError):  # there are no free file descriptors; ZeroMQ will report it
                 self._direct = TlsConnection(
-                    self._loop, self._tasks, self._keys, public_key, tls, *callbacks, self._slowness
+                    self._loop,
+                    self._tasks,
+                    self._keys,
+                    public_key,
+                    tls,
+                    *callbacks,
+                    self._slowness,
+                    way,
                 )
                 patience_s = TLS_PATIENCE_S
         if self._direct is None:
@@ -221,7 +229,7 @@ class PeerTransport:
     def _open_dealer(self) -> None:
         if not self._dealer.is_open:
             try:
-                self._dealer.open(self._address.endpoint, self._address.curve_public)
+                self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.way)
             except OSError:  # too many open files
                 self.close()  # the link reopens it when it has something to send, and reports the cause
 
@@ -263,6 +271,7 @@ class NodeCarrier:
         tls_socket: socket.socket | None = None,
         least_wait_s: float = 0.0,
         slowness: float = 1.0,
+        relays: RelayThread | None = None,
     ) -> None:
         """``plane_state`` records every node from which anything is received.
 
@@ -285,6 +294,7 @@ class NodeCarrier:
         self._opened: dict[str, PeerTransport] = {}  # by fingerprint
         self._tasks = Tasks(incidents)  # each transport ends its own
         self._subscribers = UnixSubscribers()
+        self._relays = relays
         self._least_wait_s, self._slowness = least_wait_s, slowness
 
     def connection_to(self, fingerprint: str) -> str:
@@ -318,7 +328,9 @@ class NodeCarrier:
         if self._uses_unix:
             listeners.append(UnixListener(connections, self._subscribers, self._keys))
         if self._tls_socket is not None:
-            listeners.append(TlsListener(connections, self._keys, self._tls_socket, self._slowness))
+            listeners.append(tls := TlsListener(connections, self._keys, self._tls_socket, self._slowness))
+            if self._relays is not None:
+                self._relays.take_tls = tls.adopt
         return NodeInbound(router, *listeners, connections)
 
     def new_outlet(self, receiver: SubscriberReceiver) -> NodeOutlet:

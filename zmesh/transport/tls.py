@@ -30,6 +30,7 @@ import zmq
 from zmesh.config import PORTS_PER_NODE
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind
+from zmesh.interfaces import DIRECT, Way
 from zmesh.process.forks import direct_descriptors
 from zmesh.process.system import keep_alive, limit_unacknowledged, path_of_bytes, send_at_once
 from zmesh.process.tasks import Tasks
@@ -37,7 +38,7 @@ from zmesh.process.threads import in_thread, look_up
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.tls_certificates import TlsCertificate, fingerprint_of_certificate
 from zmesh.transport.incoming import IncomingConnection, IncomingConnections
-from zmesh.transport.zeromq import BLOCK_STEP, UNACKED_MS, CurveKeys
+from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, BLOCK_STEP, UNACKED_MS, CurveKeys, bound_host
 from zmesh.wire.limits import MAX_PART_BYTES
 
 PROTOCOL: Final = b"zmesh tls 1\n"
@@ -118,7 +119,13 @@ class TlsStream:
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, connection: socket.socket, context: ssl.SSLContext, buffer: memoryview
+        self,
+        loop: asyncio.AbstractEventLoop,
+        connection: socket.socket,
+        context: ssl.SSLContext,
+        buffer: memoryview,
+        *,
+        is_behind_nat: bool = False,
     ) -> None:
         """``buffer`` is only used during ``fill``, so all streams of a loop can share one."""
         self._loop = loop
@@ -140,7 +147,7 @@ class TlsStream:
         self._awaits_room = False
         send_at_once(connection)
         limit_unacknowledged(connection, UNACKED_MS)
-        keep_alive(connection)
+        keep_alive(connection, *(BEHIND_NAT_KEEPALIVE if is_behind_nat else ()))
         direct_descriptors.add(self.descriptor)
 
     # -- the handshake -------------------------------------------------------------------------------------------------
@@ -424,13 +431,17 @@ class _IncomingTls(IncomingConnection):
 
 
 def tls_socket(data_socket: zmq.Socket[bytes], base_port: int) -> socket.socket | None:
-    """Open a listening socket beside a node's ROUTER, at one of the ten ports from ``base_port``.
+    """Open a listening socket beside a node's ROUTER, at one of the ten ports from ``base_port``."""
+    return listen_beside(bound_host(data_socket), base_port, BLOCK_STEP)
 
-    Returns None if they are taken. It tries the last port first, because another node's ports may begin directly after
-    the four of this one. The port after these four is for pairing.
+
+def listen_beside(host: str, base_port: int, ports: int) -> socket.socket | None:
+    """Open a listening socket at one of so many ports from a node's first. Returns None if they are taken.
+
+    It tries the last port first, because another node's ports may begin directly after the four of this one. The port
+    after these four is for pairing.
     """
-    host = str(data_socket.getsockopt(zmq.LAST_ENDPOINT), "ascii").partition("//")[2].rpartition(":")[0].strip("[]")  # type: ignore[arg-type]  # bytes
-    for port in reversed(range(base_port + PORTS_PER_NODE + 1, min(base_port + BLOCK_STEP, 65_536))):
+    for port in reversed(range(base_port + PORTS_PER_NODE + 1, min(base_port + ports, 65_536))):
         try:
             family, _, _, _, place = socket.getaddrinfo(  # bytes, because text would load the codec for names
                 host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
@@ -443,6 +454,11 @@ def tls_socket(data_socket: zmq.Socket[bytes], base_port: int) -> socket.socket 
         direct_descriptors.add(listener.fileno())
         return listener
     return None
+
+
+def _drop(connection: socket.socket) -> None:
+    direct_descriptors.discard(connection.fileno())
+    connection.close()
 
 
 def machine_at(address: str) -> str:
@@ -492,7 +508,22 @@ class TlsListener:
 
     def _prepare(self) -> None:
         self._loop.remove_reader(self._listener.fileno())
-        self._preparing = self._tasks.keep("tls listener", self._make_context)
+        self._preparing = self._preparing or self._tasks.keep("tls listener", self._make_context)
+
+    def adopt(self, connection: socket.socket, address: str) -> None:
+        """Take a connection that has come through the relay at this address. Safe on any thread."""
+        try:
+            self._loop.call_soon_threadsafe(self._adopt, connection, address)
+        except RuntimeError:  # the loop is closed
+            _drop(connection)
+
+    def _adopt(self, connection: socket.socket, address: str) -> None:
+        if self._listener.fileno() < 0:
+            _drop(connection)
+            return
+        if self._preparing is None:
+            self._prepare()
+        self._greet_soon(connection, address, is_relayed=True)
 
     async def _make_context(self) -> None:
         try:
@@ -527,13 +558,14 @@ class TlsListener:
             self._loop.remove_reader(self._listener.fileno())
             self._pause = self._loop.call_at(self._second + 1, self._accept_on)
 
-    def _greet_soon(self, connection: socket.socket, address: str) -> None:
+    def _greet_soon(self, connection: socket.socket, address: str, *, is_relayed: bool = False) -> None:
         machine = machine_at(address)
-        if len(self._greeting) >= MAX_HANDSHAKES or self._greeted_from[machine] >= MAX_HANDSHAKES_FROM:
-            connection.close()
+        is_greedy = self._greeted_from[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
+        if len(self._greeting) >= MAX_HANDSHAKES or is_greedy:
+            _drop(connection)
             return
         self._greeted_from[machine] += 1
-        task = self._tasks.spawn(self._greet(connection, address), "tls handshake")
+        task = self._tasks.spawn(self._greet(connection, address, is_relayed), "tls handshake")
         self._greeting[task] = None
         task.add_done_callback(partial(self._greeted, machine))
 
@@ -543,14 +575,18 @@ class TlsListener:
         if not self._greeted_from[machine]:
             del self._greeted_from[machine]
 
-    async def _greet(self, connection: socket.socket, address: str) -> None:
+    async def _greet(self, connection: socket.socket, address: str, is_relayed: bool) -> None:
         """Do the handshake, and identify the node. No data of frames is read before the node is admitted."""
-        context = self._context
+        try:
+            if self._context is None and self._preparing is not None:
+                await asyncio.wait([self._preparing])
+        finally:
+            if (context := self._context) is None:
+                _drop(connection)
         if context is None:
-            connection.close()
             return
         connection.setblocking(False)
-        stream = TlsStream(self._loop, connection, context.tls, self._buffer)
+        stream = TlsStream(self._loop, connection, context.tls, self._buffer, is_behind_nat=is_relayed)
         is_admitted = False
         try:
             async with asyncio.timeout(HANDSHAKE_S * self._slowness):
@@ -594,6 +630,7 @@ class TlsConnection:
         caught_up: Callable[[], None],
         ended: Callable[[], None],
         slowness: float = 1.0,
+        way: Way = DIRECT,
     ) -> None:
         """Connect to the node with that key at this host and port.
 
@@ -604,7 +641,8 @@ class TlsConnection:
         """
         self._loop = loop
         self._welcomed, self._caught_up, self._ended = welcomed, caught_up, ended
-        self._slowness = slowness
+        self._slowness, self._proxy = slowness, way.proxy
+        self._is_behind_nat = way.is_hidden or way.proxy is not None
         self._stream: TlsStream | None = None
         self._is_broken = self._is_closed = False
         is_ipv6 = ":" in address[0]
@@ -630,9 +668,14 @@ class TlsConnection:
         """
         try:
             async with asyncio.timeout(HANDSHAKE_S * self._slowness):
-                await self._loop.sock_connect(self._socket, await _place_of(self._socket.family, *address))
+                if self._proxy is None:
+                    await self._loop.sock_connect(self._socket, await _place_of(self._socket.family, *address))
+                else:
+                    unused, self._socket = self._socket, await self._proxy.call(*address)
+                    _drop(unused)
+                buffer = memoryview(bytearray(LISTENED_BYTES))
                 self._stream = stream = TlsStream(
-                    self._loop, self._socket, dialler_context(), memoryview(bytearray(LISTENED_BYTES))
+                    self._loop, self._socket, dialler_context(), buffer, is_behind_nat=self._is_behind_nat
                 )
                 await stream.shake_hands()
                 await stream.say(proof.hello)
@@ -681,9 +724,8 @@ class TlsConnection:
         self._connecting.cancel()
         if self._stream is not None:
             self._stream.close()
-        elif self._socket.fileno() >= 0:
-            direct_descriptors.discard(self._socket.fileno())
-            self._socket.close()
+        else:
+            _drop(self._socket)
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         """Send a frame. Returns False if the connection has ended."""

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from zmesh.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
-from zmesh.interfaces import FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver
+from zmesh.interfaces import DIRECT, FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver, Way
 from zmesh.process.forks import listening_ports, peer_endpoints
 from zmesh.security import Identity
 from zmesh.wire.control import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
@@ -46,6 +46,7 @@ KEEPALIVE: Final = {  # detects a vanished peer within 90 s even if nothing is s
     zmq.TCP_KEEPALIVE_CNT: 3,
     zmq.TCP_MAXRT: UNACKED_MS,  # otherwise TCP retries for a quarter of an hour, and keeps the data sent meanwhile
 }
+BEHIND_NAT_KEEPALIVE: Final = (2, 1, 5)  # the same three for a node whose router may forget idle connections
 CLIENT_OPTIONS: Final = KEEPALIVE | {
     zmq.LINGER: 0,
     zmq.RCVHWM: 0,
@@ -247,11 +248,17 @@ class Connector:
     libzmq does retry, it reports ``EVENT_CONNECT_RETRIED``.
     """
 
-    def __init__(self, connected: zmq.Socket[bytes], address: str) -> None:
+    def __init__(self, connected: zmq.Socket[bytes], address: str, way: Way = DIRECT) -> None:
         self._socket = connected
-        self._address = address
-        self.has_given_up = False
-        connect(connected, address)
+        self._address, self._way = address, way
+        self._endpoint = ""  # as ZeroMQ has it
+        self._connect()
+
+    def _connect(self) -> None:
+        try:
+            self._endpoint, self.has_given_up = connect(self._socket, self._address, self._way), False
+        except OSError:  # no free descriptors, which is reported where sockets are made
+            self._endpoint, self.has_given_up = "", True
 
     def note(self, event: int) -> None:
         """Handle an event of the socket's monitor, which must report ``DIALLER_EVENTS``."""
@@ -260,9 +267,9 @@ class Connector:
     def review(self) -> None:
         """Reconnect if libzmq has given up. Call this at least ``GIVEN_UP_S`` after a connection has ended."""
         if self.has_given_up and not self._socket.closed:
-            self.has_given_up = False
-            self._socket.disconnect(self._address)
-            self._socket.connect(self._address)
+            if self._endpoint:
+                self._socket.disconnect(self._endpoint)
+            self._connect()
 
 
 def peer_address(descriptor: int) -> str:
@@ -317,7 +324,7 @@ class DealerTransport:
         """Whether there is a socket, connected or trying to connect."""
         return self._socket is not None
 
-    def open(self, endpoint: str, server_key: bytes) -> None:
+    def open(self, endpoint: str, server_key: bytes, way: Way = DIRECT) -> None:
         """Start connecting. ZeroMQ retries until ``close``. Raises ``NoMoreFiles``."""
         with needs_files():
             # No high-water mark, because credit limits the frames. IMMEDIATE, because nothing may queue without a
@@ -333,7 +340,7 @@ class DealerTransport:
         # are unused.
         self._send = super(zmq.Socket, socket).send
         self._is_new = True
-        self._connector = Connector(socket, endpoint)
+        self._connector = Connector(socket, endpoint, way)
         self._loop.call_soon(self._read_monitor)  # its descriptor is edge-triggered
 
     def close(self, linger_ms: int = 0) -> None:
@@ -626,7 +633,7 @@ class SubSocket:
             self._monitor = monitored(context, self._socket)
         self._socket.setsockopt(zmq.SNDHWM, 0)  # no limit: libzmq drops further subscriptions on a new connection
         self._fd, self._monitor_fd = (int(each.getsockopt(zmq.FD)) for each in (self._socket, self._monitor.reader))
-        self._connector = Connector(self._socket, address.endpoint)
+        self._connector = Connector(self._socket, address.endpoint, address.way)
         loop.add_reader(self._fd, self._read)
         loop.add_reader(self._monitor_fd, self._read_monitor)
         loop.call_soon(self._read)
@@ -740,9 +747,24 @@ def bind_port_block(
     raise AddressInUse(f"no four consecutive ports of {host} are free: listen on a port of your choice")
 
 
-def connect(socket: zmq.Socket[bytes], address: str) -> None:
+def connect(socket: zmq.Socket[bytes], address: str, way: Way = DIRECT) -> str:
+    """Returns the endpoint that ZeroMQ was given. Raises ``OSError`` if a proxy has no port for it."""
+    if way.proxy is not None:
+        host, _, port = address.removeprefix("tcp://").rpartition(":")
+        address = way.proxy.endpoint_for(host, int(port))
+        limit_handshake(socket, is_control=True)  # it includes the call
+    elif way.is_hidden:
+        options = (zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_KEEPALIVE_INTVL, zmq.TCP_KEEPALIVE_CNT)
+        for option, value in zip(options, BEHIND_NAT_KEEPALIVE, strict=True):
+            socket.setsockopt(option, value)
     peer_endpoints.add(re.sub("%[^]]*", "", address))
     socket.connect(address)
+    return address
+
+
+def bound_host(bound: zmq.Socket[bytes]) -> str:
+    """The IP address at which a socket listens. It may be a wildcard."""
+    return str(bound.getsockopt(zmq.LAST_ENDPOINT), "ascii").partition("//")[2].rpartition(":")[0].strip("[]")  # type: ignore[arg-type]  # bytes
 
 
 def endpoint(host: str, port: int) -> str:

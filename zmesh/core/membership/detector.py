@@ -359,7 +359,8 @@ class FailureDetector:
         neighbour.is_accused = True
         if charge is not Charge.LOSSY:
             self._tell(neighbour)
-        self._proposals.accuse(neighbour.alive, charge)
+        if not self.state.is_excused(neighbour.alive.node_id):
+            self._proposals.accuse(neighbour.alive, charge)
 
     def _refuted(self, neighbour: Neighbour) -> None:
         """Reset a neighbour that has stated a new life, which voids all accusations."""

@@ -130,6 +130,16 @@ class Membership:
         """The neighbours that are silent."""
         return [neighbour.alive.node_id for neighbour in self._detector if neighbour.is_suspect]
 
+    def silent_for(self, silence_s: float) -> list[Contact]:
+        """The neighbours that were not heard for so long before the last input."""
+        before = self.state.now - silence_s
+        return [neighbour.alive.contact for neighbour in self._detector if neighbour.heard_at < before]
+
+    @property
+    def interval_s(self) -> float:
+        """Between two heartbeats, at the present size of the mesh."""
+        return self._detector.pace.interval_s
+
     def has_asked_above(self, incarnation: int) -> bool:
         """Whether this node has asked its driver for a higher incarnation than this."""
         return self._own_membership.renumbering.has_asked_above(incarnation)

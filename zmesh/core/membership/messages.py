@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
+import re
 from functools import cached_property
 from typing import Annotated, Final, Protocol, TypedDict, TypeVar, Unpack
 
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from zmesh.incidents import IncidentKind
 
 MAX_HOSTS: Final = 16
+MAX_RELAYS: Final = 4  # of one node
 MAX_AGENTS: Final = 10_000
 MAX_WEIGHT: Final = 65_535
 MAX_QUEUES: Final = 1024  # for one agent
@@ -80,6 +82,22 @@ class AuthorityPart(enum.IntEnum):
     FOUNDING = 2  # has the founding key
 
 
+class RelayPart(enum.IntEnum):
+    """Whether a node forwards for members that cannot be dialled."""
+
+    UNKNOWN = 0  # it is of an earlier version, which cannot call through a relay either
+    DECLINES = 1
+    OFFERS = 2
+
+
+class Via(Struct, array_like=True, frozen=True):
+    """A member that relays for a node."""
+
+    relay: Name
+    offset: Annotated[int, Meta(ge=0, le=9)]  # the relay's port, counted from its first one
+    turn: Count  # grows with each new line to a relay
+
+
 class AgentRecord(Struct, array_like=True, frozen=True):
     """An agent, as described by its node."""
 
@@ -122,6 +140,10 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the strong store, while it leads that
     tells_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
     parcel_bytes: Count = 0  # it takes published messages up to this size over links, and keeps the newest for viewers
+    relay_part: Count = 0  # a ``RelayPart``
+    via: Annotated[tuple[Via, ...], Meta(max_length=MAX_RELAYS)] = ()  # its relays, if some member cannot dial it
+    # Further hosts, each with its own first port. The other ports keep their distances from the first.
+    more_addresses: Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=MAX_HOSTS)] = ()
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""
@@ -142,6 +164,8 @@ class RecordChanges(TypedDict, total=False):
     voter_count: int
     voters: tuple[str, ...]
     authority: AuthorityPart
+    via: tuple[Via, ...]
+    more_addresses: tuple[tuple[str, int], ...]
 
 
 class Contact(Struct, array_like=True, frozen=True):
@@ -154,9 +178,35 @@ class Contact(Struct, array_like=True, frozen=True):
     machine: MachineId
 
 
+# Relays and further addresses stand among a contact's hosts, so that earlier versions check their signature and pass
+# them on. These take them for names, and since a name has no empty label, they fail without asking a name server.
+_VIA: Final = re.compile(r"via\.\.([0-9]{1,19})\.([0-9])\.(.+)")
+_AT: Final = re.compile(r"at\.\.([0-9]{1,5})\.(.+)")
+
+
 def contact_of(record: NodeRecord) -> Contact:
     """The part of a record that peers pass on to third nodes."""
-    return Contact(record.node_id, record.incarnation, record.hosts, record.introduction_port, record.machine)
+    relays = [f"via..{via.turn}.{via.offset}.{via.relay.replace('/', ':')}" for via in record.via]
+    more = [f"at..{port}.{host}"[:255] for host, port in record.more_addresses]
+    hosts = (*(*record.hosts, *more)[: MAX_HOSTS - len(relays)], *relays)
+    return Contact(record.node_id, record.incarnation, hosts, record.introduction_port, record.machine)
+
+
+def addresses_of(contact: Contact) -> list[tuple[str, int]]:
+    """The hosts at which a node may be dialled directly, each with its first port."""
+    addresses = []
+    for host in contact.hosts:
+        if ".." not in host:
+            addresses.append((host, contact.introduction_port))
+        elif (match := _AT.fullmatch(host)) and 0 < int(match[1]) < 65_536:
+            addresses.append((match[2], int(match[1])))
+    return addresses
+
+
+def relays_of(contact: Contact) -> list[Via]:
+    """The members through which a node can be called."""
+    found = [match for host in contact.hosts if ".." in host and (match := _VIA.fullmatch(host))]
+    return [Via(match[3].replace(":", "/"), int(match[2]), int(match[1])) for match in found[:MAX_RELAYS]]
 
 
 class MemberEventKind(enum.Enum):

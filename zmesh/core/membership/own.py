@@ -286,8 +286,7 @@ class OwnMembership:
         state.forget_gone()
         chance = 2.0 * len(state.lost) / len(state.view)
         if state.lost and not self.is_out and state.random.random() < chance:
-            lost = state.lost[state.random.choice(list(state.lost))]
-            state.send_to(lost.contact, Hello(state.own, state.view.digest, len(state.view)))
+            state.send(state.random.choice(list(state.lost)), Hello(state.own, state.view.digest, len(state.view)))
 
     def _settle_due(self) -> None:
         if self._end is not None:

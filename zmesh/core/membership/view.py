@@ -228,6 +228,7 @@ class MembershipState:
         self.now = float("-inf")
         self.effects: list[MembershipEffect] = []
         self.revocation_of = revocation_of
+        self.is_excused: Callable[[str], bool] = lambda node_id: False  # it has no way to this node, so it is silent
         self._store = store
         self._history: dict[int, View] = {}
         self._left_at: dict[int, float] = {}  # when each view in ``_history`` was replaced
@@ -400,6 +401,7 @@ class MembershipState:
                 self.effects.append(NotifyMember(MemberEventKind.LEFT, before, "it said goodbye", has_ended=True))
                 continue
             self.lost[gone.node_id] = before
+            self.strangers.pop(gone.node_id, None)
             silent_to = len(gone.accusations)
             reason = f"{silent_to} nodes hear nothing from it" if silent_to > 1 else "nothing is heard from it"
             has_ended = any(accusation.charge is Charge.ENDED for accusation in gone.accusations)
@@ -422,7 +424,8 @@ class MembershipState:
     # -- effects -----------------------------------------------------------------------------------------------------
 
     def contact_of(self, node_id: str) -> Contact | None:
-        alive = self.view.members.get(node_id) or self.lost.get(node_id)
+        """A lost member that was met again may have other addresses now."""
+        alive = self.view.members.get(node_id) or (None if node_id in self.strangers else self.lost.get(node_id))
         return alive.contact if alive is not None else self.strangers.get(node_id)
 
     def send(self, node_id: str, message: MembershipMessage) -> None:

@@ -1,0 +1,361 @@
+"""A node's part in relaying, on the control thread (docs/design/21-relays.md).
+
+``OwnReach`` finds out whether peers can dial this node, and carries out the decisions of ``RelayChoice``.
+``PeerReach`` answers that question for others, and looks for direct ways to those that are reached through a relay.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+import zmq
+from msgspec import Struct
+
+from zmesh.config import PORTS_PER_NODE, MembershipSettings
+from zmesh.control.connections import ControlLinks, Reactor
+from zmesh.control.direct import DirectChecks, Finding
+from zmesh.control.introduction import Dials, Introductions
+from zmesh.control.members import Members
+from zmesh.core.backoff import Backoff
+from zmesh.core.introduction import MAX_DETAIL, MAX_HINTS, Asking, DialBack, IntroductionRequest, Welcome
+from zmesh.core.membership.messages import Contact, NodeRecord, RelayPart, Via, contact_of, relays_of
+from zmesh.core.relays import Announce, Ask, HangUp, Hold, Reconnect, RelayChoice, RelayEffect, Unreached
+from zmesh.errors import ProtocolViolation
+from zmesh.incidents import IncidentKind, IncidentLog
+from zmesh.model import now_ms
+from zmesh.process.alarms import earliest
+from zmesh.security import Identity
+from zmesh.transport.relay.thread import LineState, RelayThread
+from zmesh.wire.control import decode_answer
+
+BEHIND_NAT_S: Final = 0.1  # of silence after an introduction, if the peer has seen an address that this node lacks
+SILENT_S: Final = 0.5  # the same otherwise
+QUESTION_S: Final = 10.0  # for an answer, which may include an introduction
+UNCONNECTED_S: Final = 2.0  # for the connection
+NO_ROUTE_S: Final = 0.1  # between two looks whether a node that is to be asked has answered an introduction
+SPREAD_S: Final = 0.02  # for each member of a wide mesh: all of them ask a new relay
+MAX_WATCHED: Final = 64
+
+
+class _Question(Struct):
+    contact: Contact
+    asking: Asking
+    since: float
+    done: Callable[[Welcome | None, bool], None]  # the answer, and whether it came directly
+    dial: int = 0  # 0: there is no route yet
+    is_direct: bool = False
+
+
+class OwnReach:
+    """Sees to it that peers have a way to this node."""
+
+    def __init__(
+        self,
+        *,
+        context: zmq.Context[zmq.Socket[bytes]],
+        identity: Identity,
+        reactor: Reactor,
+        members: Members,
+        links: ControlLinks,
+        introductions: Introductions,
+        thread: RelayThread,
+        settings: MembershipSettings,
+        incidents: IncidentLog,
+        random: random.Random,
+        clock: Callable[[], float],
+        announce: Callable[[tuple[Via, ...]], None],
+    ) -> None:
+        self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
+        self._settings, self._incidents, self._random, self._clock = settings, incidents, random, clock
+        self._announce = announce
+        self._choice = RelayChoice(identity.node_id, settings.slowness)
+        self._dials = Dials(
+            context, identity, reactor, incidents, introductions.request, self._answered, self._failed, self._failed
+        )
+        self._numbers = itertools.count(1)
+        self._questions: list[_Question] = []
+        self._watched: dict[str, tuple[float, int, Contact]] = {}  # when to look whether it was heard since that time
+        self._known_relays: set[str] = set()  # that relay for other members, and were asked or are about to be
+
+    def awaited(self) -> set[str]:
+        """The relays whose first line may be there in a moment. Safe on any thread."""
+        return self._choice.awaited(self._clock())
+
+    def welcomed(self, welcome: Welcome) -> None:
+        """Handle a node that has answered an introduction. It should be heard soon, unless it has nothing to say."""
+        contact, own = welcome.contact, self._members.record
+        view = self._members.view
+        if contact.machine == own.machine or len(self._watched) >= MAX_WATCHED:
+            return
+        if contact.node_id not in view.members or contact.node_id in view.neighbours(own.node_id):
+            is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
+            wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.slowness
+            wait_s += self._members.machine.interval_s if contact.node_id in view.members else 0.0
+            self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
+
+    def record_came(self, record: NodeRecord) -> None:
+        """Handle the record of a member. Its relays may be unable to dial this node too."""
+        view, own = self._members.view, self._members.record
+        for via in record.via:
+            relay = view.members.get(via.relay)
+            if relay is None or relay.contact.machine == own.machine:
+                continue
+            if record.machine == own.machine and not own.via:
+                self._do(self._choice.follow(self._clock(), relay.contact))
+            elif not view.is_near and via.relay not in self._known_relays:  # it may not be a neighbour
+                self._known_relays.add(via.relay)
+                due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
+                self._watched[via.relay] = (due, now_ms(), relay.contact)
+
+    def line_changed(self, relay: str, state: LineState) -> None:
+        is_up, is_busy, failure = state.is_up, state.is_busy, state.failure
+        self._do(self._choice.line_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
+
+    def start_anew(self, *, has_moved: bool) -> None:
+        """Handle a new incarnation of this node, or the loss of one of its addresses."""
+        self._known_relays.clear()
+        for question in self._questions[:]:
+            self._end(question, None)
+        self._do([*([Reconnect()] if has_moved else []), *self._choice.start_anew(self._clock())])
+
+    def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
+        """Ask a member to dial this node now. ``done`` gets None if it does not answer, or cannot by its version."""
+        if (member := self._members.view.members.get(node_id)) is None:
+            done(None)
+        else:
+            self._ask(member.contact, Asking.DIAL_BACK, lambda welcome, _: done(welcome.dial_back if welcome else None))
+
+    def next_deadline(self) -> float | None:
+        if not (self._watched or self._questions):
+            return None
+        return earliest(*(due for due, _, _ in self._watched.values()), *map(self._due, self._questions))
+
+    def _due(self, question: _Question) -> float:
+        if not question.dial:
+            return self._clock() + NO_ROUTE_S
+        wait_s = QUESTION_S if question.dial in self._dials.connected() else UNCONNECTED_S
+        return question.since + wait_s * self._settings.slowness
+
+    def handle_timeout(self) -> None:
+        now = self._clock()
+        for node_id, (due, since_ms, contact) in list(self._watched.items()):
+            if due <= now:
+                del self._watched[node_id]
+                if self._members.heard_ms.get(node_id, 0) < since_ms:
+                    self._do(self._choice.doubt(now, contact))
+        for question in self._questions[:]:
+            if not question.dial and now - question.since < UNCONNECTED_S * self._settings.slowness:
+                self._send(question)
+            elif not question.dial or self._due(question) <= now:
+                self._end(question, None)
+
+    def review(self, now: float) -> bool:
+        """Ask neighbours that can be dialled, and are silent. Returns whether this is needed again in a second."""
+        machine, own = self._members.machine, self._members.record
+        for contact in machine.silent_for(SILENT_S * self._settings.slowness + machine.interval_s):
+            if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
+                self._do(self._choice.doubt(now, contact))
+        members = machine.view.members
+        if self._choice.is_active:
+            self._do(self._choice.review(now, members if len(members) > 1 else (), self._candidates()))
+        for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
+            is_gone = node_id not in members and self._links.connected_route(node_id) is None
+            if is_gone or self._is_heard(node_id):
+                self._incidents.end(IncidentKind.NOT_DIALLED, source=node_id)
+        return self._choice.is_active
+
+    def close(self) -> None:
+        self._dials.close_all()
+
+    def _is_heard(self, node_id: str) -> bool:
+        return now_ms() - self._members.heard_ms.get(node_id, 0) < 2000 * self._members.machine.interval_s + 1000
+
+    def _candidates(self) -> Iterator[Contact]:
+        own = self._members.record.machine
+        return (contact_of(each) for each in relaying(self._members) if each.machine != own)
+
+    # -- questions -----------------------------------------------------------------------------------------------------
+
+    def _ask(self, contact: Contact, asking: Asking, done: Callable[[Welcome | None, bool], None]) -> None:
+        question = _Question(contact, asking, self._clock(), done)
+        self._questions.append(question)
+        if self._links.connected_route(contact.node_id) is None:  # it may answer at another address by now
+            self._introductions.introduce(contact)
+        self._send(question)
+
+    def _send(self, question: _Question) -> None:
+        if (route := self._links.route_of(question.contact.node_id)) is not None:
+            question.dial, question.since, question.is_direct = next(self._numbers), self._clock(), not route.way.relay
+            self._dials.open(question.dial, route.host, route.port - 1, route.way, question.asking)
+
+    def _answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
+        try:
+            answer = decode_answer(frame)
+        except ProtocolViolation:
+            answer = None
+        for question in [each for each in self._questions if each.dial == dial]:
+            is_welcome = isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id
+            self._end(question, answer if is_welcome and isinstance(answer, Welcome) else None)
+
+    def _failed(self, dial: int, *_why: object) -> None:
+        for question in [each for each in self._questions if each.dial == dial]:
+            self._end(question, None)
+
+    def _end(self, question: _Question, welcome: Welcome | None) -> None:
+        self._questions.remove(question)
+        self._dials.close(question.dial)
+        question.done(welcome, question.is_direct)
+
+    def _tell_choice(self, node_id: str, welcome: Welcome | None, is_direct: bool) -> None:
+        if welcome is None:
+            self._choice.unanswered(node_id)
+        else:
+            self._do(self._choice.answered(self._clock(), welcome.contact, welcome.dial_back, is_direct=is_direct))
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def _do(self, effects: list[RelayEffect]) -> None:
+        for effect in effects:
+            match effect:
+                case Ask(contact, asking):
+                    self._ask(contact, asking, partial(self._tell_choice, contact.node_id))
+                case Hold(relay, offset):
+                    self._thread.hold(relay, offset, self._members.record.incarnation)
+                case HangUp(relay):
+                    self._thread.hang_up(relay)
+                case Reconnect():
+                    self._introductions.start_anew()
+                    self._members.reconnect(is_hidden=self._choice.is_active)
+                case Announce(via):
+                    self._announce(via)
+                case Unreached():
+                    self._report(effect)
+
+    def _report(self, unreached: Unreached) -> None:
+        node_id, answer, first = unreached.node_id, unreached.answer, self._members.record.introduction_port
+        route = self._links.route_of(unreached.relay.relay) if unreached.relay is not None else None
+        open_ports = (
+            f"let it reach the ports {first} to {first + PORTS_PER_NODE - 1} of this machine, with --advertise "
+            "HOST:PORT if they are forwarded"
+        )
+        if answer is None:
+            # In a crowd, a node is silent for other reasons, and an earlier version cannot say which.
+            if self._members.view.is_near and len(self._members.view) > 1 and not self._members.record.via:
+                return
+            reason = (
+                f"{node_id} answers this node, but does not dial back. It runs a version of zmesh that cannot reach "
+                f"a node behind a NAT or a firewall: update it, or {open_ports}"
+            )
+        elif unreached.relay is not None and route is not None:
+            relay, port = unreached.relay.relay, route.port - 1 + unreached.relay.offset
+            reason = (
+                f"{node_id} cannot dial back ({answer.trouble}), and the relay of {relay} cannot be used "
+                f"({unreached.failure}): open port {port} in the firewall of its machine"
+            )
+        else:
+            reason = (
+                f"{node_id} cannot dial back ({answer.trouble}), and no member that both can reach relays: start one "
+                f"without --no-relay, or {open_ports}"
+            )
+        if not self._is_heard(node_id):
+            self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason)
+
+
+def relaying(members: Members) -> Iterator[NodeRecord]:
+    """The records of the other members that offer to relay, and need no relay themselves."""
+    return (record for record in members.records() if record.relay_part == RelayPart.OFFERS and not record.via)
+
+
+LOOK_AGAIN: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
+CONNECT_S: Final = 2.5  # for a connection of such a look: nobody waits for it, and a first packet may be lost
+SETTLE_S: Final = 5.0  # for a node that cannot be dialled to find a relay, before that is reported
+MAX_UNREACHED: Final = 256
+
+
+class PeerReach:
+    """Dials other nodes to see whether that works."""
+
+    def __init__(
+        self,
+        *,
+        members: Members,
+        links: ControlLinks,
+        introductions: Introductions,
+        checks: DirectChecks,
+        thread: RelayThread,
+        settings: MembershipSettings,
+        incidents: IncidentLog,
+        clock: Callable[[], float],
+    ) -> None:
+        self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
+        self._checks, self._settings, self._incidents, self._clock = checks, settings, incidents, clock
+        self._looks: dict[str, tuple[float, int]] = {}  # by relayed node: the next look, and the number of looks
+        self._unreached: dict[str, tuple[float, Contact, str]] = {}  # nodes that were told so: since when, and why
+
+    def answer(self, request: IntroductionRequest, reply: Callable[[DialBack], None]) -> None:
+        """Answer the question of an admitted node, now or later."""
+        contact, offers = request.contact, self._members.record.relay_part == RelayPart.OFFERS
+        if request.asking == Asking.RELAY:
+            reply(DialBack(offers_relay=offers, offset=self._open_port() if offers else 0))
+            return
+
+        def checked(finding: Finding) -> None:
+            if finding.trouble and len(self._unreached) < MAX_UNREACHED:
+                self._unreached.setdefault(contact.node_id, (self._clock(), contact, finding.trouble))
+            self._use(contact, finding)
+            hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if finding.trouble else ()
+            reply(DialBack(finding.trouble[:MAX_DETAIL], hints, offers))
+
+        if not self._checks.check(contact, self._settings.probe_wait_s, checked):
+            reply(DialBack(offers_relay=offers))
+
+    def _open_port(self) -> int:
+        offset, own = self._thread.open_port(), self._members.record.node_id
+        if not offset:
+            reason = "this node cannot relay for others, since the ports 5 to 8 above its first one are in use"
+            self._incidents.report(IncidentKind.RELAY_FULL, source=own, reason=reason)
+        return offset
+
+    def _relays_for(self, contact: Contact) -> Iterator[Contact]:
+        """The relays that this node can dial: first those that the node has already, and then this node's own."""
+        members, own = self._members.view.members, self._members.record
+        used = [via.relay for via in (*relays_of(contact), *own.via)]
+        for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._members)))):
+            route = self._links.route_of(node_id)
+            is_direct = not self._members.view.is_near if route is None else not route.way.relay
+            if node_id in members and node_id not in (own.node_id, contact.node_id) and is_direct:
+                yield members[node_id].contact
+
+    def look(self, contact: Contact) -> None:
+        """Look for a direct way to a node that lists relays."""
+        self._looks[contact.node_id] = self._clock() + CONNECT_S, 0
+        self._checks.check(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
+
+    def _use(self, contact: Contact, finding: Finding) -> None:
+        if finding.address is not None and relays_of(contact):
+            self._introductions.dial(*finding.address, persistent=False)
+
+    def review(self, now: float) -> None:
+        if self._looks:
+            self._look_again(now)
+        for node_id, (since, contact, trouble) in list(self._unreached.items()):
+            if self._links.connected_route(node_id) is not None:
+                del self._unreached[node_id]
+            elif now - since > SETTLE_S * self._settings.slowness:
+                del self._unreached[node_id]
+                self._members.cannot_dial(contact, f"cannot be dialled back ({trouble})")
+
+    def _look_again(self, now: float) -> None:
+        members = self._members.view.members
+        for node_id, (due, looks) in list(self._looks.items()):
+            route, member = self._links.route_of(node_id), members.get(node_id)
+            if due > now:
+                continue
+            if member is None or not relays_of(member.contact) or (route is not None and not route.way.relay):
+                del self._looks[node_id]
+            elif self._checks.check(member.contact, CONNECT_S, partial(self._use, member.contact)):
+                self._looks[node_id] = now + CONNECT_S + LOOK_AGAIN.pause_s(looks + 1), looks + 1

@@ -1,0 +1,151 @@
+"""The side of a relay's users: the handshake of each connection to it, and the line that a guest keeps."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+from typing import Final, Protocol
+
+from zmesh.interfaces import ControlAddress
+from zmesh.process.tasks import Tasks
+from zmesh.security.proofs import PROOF_BYTES, DiallerProof
+from zmesh.transport.relay.pipes import Pipes, dial, hear, release, released_on_failure, say
+from zmesh.transport.relay.server import RelayRefused
+from zmesh.transport.zeromq import CurveKeys
+from zmesh.wire.relay import (
+    PING,
+    PROTOCOL,
+    SIGNAL_BYTES,
+    RelayRequest,
+    Reply,
+    Wish,
+    Word,
+    decode_signal,
+    encode_request,
+)
+
+CONNECT_S: Final = 2.5  # then a new attempt begins: TCP's own pauses grow, and the network may be back by now
+REQUEST_S: Final = 12.0  # a call includes the guest's connection and handshake
+REDIAL_S: Final = 0.25
+PINGS: Final = 4  # without an answer, after which a line is given up
+MAX_PING_S: Final = 1.0
+MAX_ANSWERS: Final = 1024  # calls that a guest has at one relay
+
+
+async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayRequest) -> socket.socket:
+    """Connect to a relay's port, and return the connection once the request is granted. Raises ``OSError``."""
+    async with asyncio.timeout(CONNECT_S):
+        connection = await dial(relay.host, relay.port)
+    proof, data = DiallerProof(PROTOCOL, keys, relay.curve_public), encode_request(request)
+    with released_on_failure(connection):
+        try:
+            async with asyncio.timeout(REQUEST_S if request.wish is Wish.CALL else CONNECT_S):
+                say(connection, proof.hello + data)
+                say(connection, proof.answer(await hear(connection, PROOF_BYTES), data))
+                reply = Reply((await hear(connection, 1))[0])
+        except ValueError as error:
+            raise ConnectionAbortedError(str(error)) from None
+        if reply is not Reply.GRANTED:
+            raise RelayRefused(reply)
+    return connection
+
+
+class LineOwner(Protocol):
+    """What a ``Line`` needs of its node. It is called on the relay's thread."""
+
+    def find_relay(self, relay: str, offset: int) -> ControlAddress:
+        """The address of a member's relay. Raises ``OSError``."""
+
+    async def take_call(self, connection: socket.socket, port: int, line: Line) -> None:
+        """Lead a call to one of this node's own ports, and release it in the end."""
+
+    def line_changed(self, line: Line) -> None:
+        """``is_up``, ``is_busy`` or ``failure`` has changed."""
+
+
+class Line:
+    """A guest's connection to one relay, which is opened again whenever it ends. For the relay's thread."""
+
+    def __init__(
+        self,
+        relay: str,
+        offset: int,
+        incarnation: int,
+        keys: CurveKeys,
+        owner: LineOwner,
+        pipes: Pipes,
+        tasks: Tasks,
+        patience_s: float,
+    ) -> None:
+        """``offset`` counts from the relay's first port. A relay that is silent for ``patience_s`` is dialled anew."""
+        self.relay, self.offset = relay, offset
+        self.is_up = self.is_busy = False
+        self.failure = ""  # of the last attempt
+        self._incarnation, self._keys, self._owner = incarnation, keys, owner
+        self._pipes, self._tasks = pipes, tasks
+        self._ping_s = min(patience_s / PINGS, MAX_PING_S)
+        self._pings = round(patience_s / self._ping_s)
+        self._unanswered = self._answering = 0
+
+    async def keep(self) -> None:
+        """Runs until it is cancelled."""
+        while True:
+            failure = ""
+            try:
+                relay = self._owner.find_relay(self.relay, self.offset)
+                line = await ask_relay(self._keys, relay, RelayRequest(Wish.STAY, self._incarnation))
+            except OSError as error:
+                failure = _explained(error)
+            else:
+                await self._use(line, relay)
+            self._change(is_up=False, failure=failure)
+            await asyncio.sleep(REDIAL_S)
+
+    def _change(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
+        if (is_up, is_busy, failure) != (self.is_up, self.is_busy, self.failure):
+            self.is_up, self.is_busy, self.failure = is_up, is_busy, failure
+            self._owner.line_changed(self)
+
+    async def _use(self, line: socket.socket, relay: ControlAddress) -> None:
+        self._unanswered = 0
+        self._change(is_up=True)
+        pinging = self._tasks.spawn(self._ping(line), "pings to a relay")
+        try:
+            with suppress(OSError, ValueError):
+                while True:
+                    signal = decode_signal(await hear(line, SIGNAL_BYTES))
+                    self._unanswered = 0
+                    if signal.word is not Word.RING:
+                        self._change(is_up=True, is_busy=signal.word is Word.BUSY)
+                    elif self._answering + self._pipes.of_owner[self] < MAX_ANSWERS:
+                        self._answering += 1
+                        self._tasks.spawn(self._answer(relay, signal.port, signal.number), "answer to a call")
+        finally:
+            pinging.cancel()
+            release(line)
+            self._pipes.close_of(self)
+
+    async def _ping(self, line: socket.socket) -> None:
+        """Pings are counted, and not the time, so that a pause of this process is not taken for one of the relay."""
+        with suppress(OSError):
+            while self._unanswered < self._pings:
+                say(line, PING)
+                self._unanswered += 1
+                await asyncio.sleep(self._ping_s)
+        with suppress(OSError):
+            line.shutdown(socket.SHUT_RDWR)
+
+    async def _answer(self, relay: ControlAddress, port: int, number: int) -> None:
+        try:
+            with suppress(OSError):  # the caller tries again
+                connection = await ask_relay(self._keys, relay, RelayRequest(Wish.ANSWER, number))
+                await self._owner.take_call(connection, port, self)
+        finally:
+            self._answering -= 1
+
+
+def _explained(error: OSError) -> str:
+    if isinstance(error, RelayRefused):
+        return "it has too many guests" if error.reply is Reply.FULL else "it has not admitted this node"
+    return "nothing answers there" if isinstance(error, TimeoutError) else (error.strerror or str(error)).lower()

@@ -1,0 +1,213 @@
+"""Plain TCP connections of the relay's thread, and the pipes that join two of them."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import Counter
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from zmesh.process.forks import direct_descriptors
+from zmesh.process.system import keep_alive, limit_unacknowledged, send_at_once
+from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
+
+CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the most that one direction of a pipe holds
+MAX_HELD_BYTES: Final = 32 * 1024 * 1024  # by all pipes, for ends that do not read; beyond it, reads are small
+SMALL_CHUNK_BYTES: Final = 4096
+REVIEW_S: Final = 5.0
+IDLE_REVIEWS: Final = 120  # ten minutes without a byte end a pipe; its users connect again when they need to
+CLOSING_REVIEWS: Final = 2  # the same after one end has closed
+ACCEPT_PAUSE_S: Final = 0.2  # after a failure, as when there are no free descriptors
+
+
+def own(connection: socket.socket) -> socket.socket:
+    """Prepare a TCP socket. It must end by ``release``."""
+    connection.setblocking(False)
+    send_at_once(connection)
+    keep_alive(connection, *BEHIND_NAT_KEEPALIVE)
+    limit_unacknowledged(connection, UNACKED_MS)
+    direct_descriptors.add(connection.fileno())
+    return connection
+
+
+def release(connection: socket.socket) -> None:
+    direct_descriptors.discard(connection.fileno())
+    connection.close()
+
+
+@contextmanager
+def released_on_failure(connection: socket.socket) -> Iterator[socket.socket]:
+    try:
+        yield connection
+    except BaseException:
+        release(connection)
+        raise
+
+
+async def dial(host: str, port: int) -> socket.socket:
+    """Connect to an IP address. Raises ``OSError``."""
+    family, _, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)[0]
+    with released_on_failure(own(socket.socket(family))) as connection:
+        await asyncio.get_running_loop().sock_connect(connection, place)
+    return connection
+
+
+async def hear(connection: socket.socket, size: int) -> bytes:
+    """Read exactly so many bytes. Raises ``OSError``."""
+    loop, heard = asyncio.get_running_loop(), b""
+    while len(heard) < size:
+        if not (more := await loop.sock_recv(connection, size - len(heard))):
+            raise ConnectionResetError("the other side has hung up")
+        heard += more
+    return heard
+
+
+def say(connection: socket.socket, data: bytes) -> None:
+    """Send a few bytes. Raises ``OSError``, also if the other side has not read those of a long time."""
+    if connection.send(data) < len(data):
+        raise BlockingIOError("the other side does not read")
+
+
+async def accept_all(listener: socket.socket, take: Callable[[socket.socket, str], Awaitable[None] | None]) -> None:
+    """Give each connection of a listener, and its address, to ``take``. Closes the listener when cancelled."""
+    loop = asyncio.get_running_loop()
+    try:
+        while True:
+            try:
+                connection, address = await loop.sock_accept(listener)
+            except OSError:
+                await asyncio.sleep(ACCEPT_PAUSE_S)
+                continue
+            if (pause := take(own(connection), str(address[0]).removeprefix("::ffff:"))) is not None:
+                await pause
+    finally:
+        release(listener)
+
+
+class Pipes:
+    """All pipes of a thread. Each has *owners*, by which they are counted and closed."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.buffer = memoryview(bytearray(CHUNK_BYTES))
+        self.held_bytes = 0
+        self.of_owner: Counter[Hashable] = Counter()
+        self._pipes: dict[Pipe, tuple[Hashable, ...]] = {}
+        self._reviewing: asyncio.TimerHandle | None = None
+        self._one_ended = asyncio.Event()
+
+    def __len__(self) -> int:
+        return len(self._pipes)
+
+    def join(self, one: socket.socket, other: socket.socket, *owners: Hashable) -> None:
+        """Forward between two connections until they end, and then release them."""
+        self._pipes[Pipe(self, one, other)] = owners
+        self.of_owner.update(owners)
+        if self._reviewing is None:
+            self._reviewing = self.loop.call_later(REVIEW_S, self.review)
+
+    async def ended(self, owner: Hashable) -> None:
+        """Wait until this owner has no pipe."""
+        while owner in self.of_owner:
+            self._one_ended.clear()
+            await self._one_ended.wait()
+
+    def close_of(self, owner: Hashable) -> None:
+        for pipe in [pipe for pipe, owners in self._pipes.items() if owner in owners]:
+            self.end(pipe)
+
+    def close(self) -> None:
+        for pipe in list(self._pipes):
+            self.end(pipe)
+
+    def end(self, pipe: Pipe) -> None:
+        for owner in self._pipes.pop(pipe):
+            self.of_owner[owner] -= 1
+            if not self.of_owner[owner]:
+                del self.of_owner[owner]
+        pipe.close()
+        self._one_ended.set()
+
+    def review(self) -> None:
+        """End the pipes that have been idle for too long."""
+        for pipe in list(self._pipes):
+            pipe.idle_reviews += 1
+            if pipe.idle_reviews > (CLOSING_REVIEWS if pipe.is_closing else IDLE_REVIEWS):
+                self.end(pipe)
+        if self._reviewing is not None:
+            self._reviewing.cancel()
+        self._reviewing = self.loop.call_later(REVIEW_S, self.review) if self._pipes else None
+
+
+class Pipe:
+    """Two joined connections. One is only read while the other has taken all that was read before."""
+
+    __slots__ = ("_ends", "_pipes", "_unsent", "idle_reviews", "is_closing")
+
+    def __init__(self, pipes: Pipes, one: socket.socket, other: socket.socket) -> None:
+        self._pipes = pipes
+        self._ends = (one, other)
+        self._unsent: dict[socket.socket, bytes] = {}  # by the end that has no room for it
+        self.idle_reviews = 0
+        self.is_closing = False  # one end has sent all that it has
+        pipes.loop.add_reader(one.fileno(), self._forward, one, other)
+        pipes.loop.add_reader(other.fileno(), self._forward, other, one)
+
+    def _forward(self, source: socket.socket, sink: socket.socket) -> None:
+        pipes = self._pipes
+        buffer = pipes.buffer
+        try:
+            size = source.recv_into(buffer, CHUNK_BYTES if pipes.held_bytes < MAX_HELD_BYTES else SMALL_CHUNK_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            pipes.end(self)
+            return
+        self.idle_reviews = 0
+        if not size:
+            self._pass_on_end(source, sink)
+        elif self._send(sink, buffer[:size]):
+            pipes.loop.remove_reader(source.fileno())
+            pipes.loop.add_writer(sink.fileno(), self._send_rest, source, sink)
+
+    def _send(self, sink: socket.socket, data: bytes | memoryview) -> bool:
+        """Returns whether a rest waits for room."""
+        try:
+            sent = sink.send(data)
+        except BlockingIOError:
+            sent = 0
+        except OSError:
+            self._pipes.end(self)
+            return False
+        if sent == len(data):
+            return False
+        self._unsent[sink] = bytes(data[sent:])
+        self._pipes.held_bytes += len(data) - sent
+        return True
+
+    def _send_rest(self, source: socket.socket, sink: socket.socket) -> None:
+        rest = self._unsent.pop(sink)
+        self._pipes.held_bytes -= len(rest)
+        if not self._send(sink, rest) and sink.fileno() >= 0:
+            self._pipes.loop.remove_writer(sink.fileno())
+            self._pipes.loop.add_reader(source.fileno(), self._forward, source, sink)
+
+    def _pass_on_end(self, source: socket.socket, sink: socket.socket) -> None:
+        """Closing the sink at once would drop what is still on its way there, such as a goodbye."""
+        if self.is_closing:
+            self._pipes.end(self)
+            return
+        self.is_closing = True
+        self._pipes.loop.remove_reader(source.fileno())
+        with suppress(OSError):  # it has ended too, which its reader is about to see
+            sink.shutdown(socket.SHUT_WR)
+
+    def close(self) -> None:
+        self._pipes.held_bytes -= sum(map(len, self._unsent.values()))
+        self._unsent.clear()
+        for end in self._ends:
+            self._pipes.loop.remove_reader(end.fileno())
+            self._pipes.loop.remove_writer(end.fileno())
+            release(end)

@@ -1,0 +1,244 @@
+"""The relay's thread, which forwards, keeps lines and makes calls while the node's event loop may be blocked.
+
+It starts when it is first needed. A node whose peers can all be dialled has neither this thread nor its ports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.config import PORTS_PER_NODE
+from zmesh.core.membership.messages import Contact, Via
+from zmesh.incidents import IncidentLog
+from zmesh.interfaces import DIRECT, ControlAddress, Way, endpoint_of
+from zmesh.process.loop import loop_factory
+from zmesh.process.tasks import Tasks
+from zmesh.transport.relay.client import Line, ask_relay
+from zmesh.transport.relay.pipes import Pipes, dial, release, released_on_failure
+from zmesh.transport.relay.server import RelayLimits, RelayServer
+from zmesh.transport.relay.stand_ins import LOOPBACK, Called, StandIns
+from zmesh.transport.tls import listen_beside
+from zmesh.transport.zeromq import BLOCK_STEP, CurveKeys
+from zmesh.wire.relay import RelayRequest, Wish, name_hash
+
+_THROUGH: Final = " through "
+LAST_FRAMES_S: Final = 0.3
+STOP_S: Final = 5.0
+
+
+class OwnPorts(Struct, frozen=True):
+    """Where this node listens."""
+
+    host: str  # as bound: it may be a wildcard
+    first: int
+    tls_offset: int = 0  # from the first; 0 if it has none
+
+
+class LineState(Struct, frozen=True):
+    """What the control thread hears of a ``Line``."""
+
+    is_up: bool
+    is_busy: bool
+    failure: str
+
+
+class _Target(Struct, frozen=True):
+    node_id: str
+    incarnation: int
+    via: Via
+
+
+def relayed_address(contact: Contact, via: Via) -> tuple[str, int]:
+    """A host and a first port that stand for a node at one of its relays. No real host has such a name."""
+    return f"{contact.node_id} {contact.incarnation}{_THROUGH}{via.relay} {via.offset} {via.turn}", 0
+
+
+def _target_at(host: str) -> _Target:
+    node_id, incarnation, _, relay, offset, turn = host.split(" ")
+    return _Target(node_id, int(incarnation), Via(relay, int(offset), int(turn)))
+
+
+class RelayThread:
+    """The parts of a node that concern relays. Its methods are for the control thread, unless they say otherwise."""
+
+    def __init__(
+        self, node_id: str, keys: CurveKeys, incidents: IncidentLog, patience_s: float, limits: RelayLimits
+    ) -> None:
+        """``incidents`` is used on the relay's thread. ``patience_s``: see ``Line``."""
+        self.incidents = incidents
+        self._node_id, self._keys, self._patience_s, self._limits = node_id, keys, patience_s, limits
+        self._ports = OwnPorts("", 0)
+        self._name_of: Callable[[bytes], str] = lambda key: ""
+        self._route_to: Callable[[str], ControlAddress | None] = lambda node_id: None
+        self._changed: Callable[[str, LineState], None] = lambda relay, state: None
+        self.take_tls: Callable[[socket.socket, str], None] | None = None  # takes a call on any thread
+        self._thread: threading.Thread | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stopped: asyncio.Future[None]
+        self._tasks = Tasks(incidents)
+        self._pipes: Pipes
+        self._server: RelayServer
+        self._lines: dict[str, tuple[Line, asyncio.Task[None]]] = {}
+        self._offset = 0  # of the relay's port, once it is open
+        self._stand_ins: StandIns
+
+    def attach(
+        self,
+        ports: OwnPorts,
+        name_of: Callable[[bytes], str],
+        route_to: Callable[[str], ControlAddress | None],
+        changed: Callable[[str, LineState], None],
+    ) -> None:
+        """Call this first. The callbacks run on the relay's thread. ``name_of``: see ``RelayServer``."""
+        self._ports, self._name_of, self._route_to, self._changed = ports, name_of, route_to, changed
+
+    def open_port(self) -> int:
+        """Begin to relay for others. Returns the port, counted from the node's first; 0 if there is no free one."""
+        if not self._offset:
+            first = self._ports.first
+            listener = listen_beside(self._ports.host, first, BLOCK_STEP - 1)
+            if listener is not None:
+                self._offset = listener.getsockname()[1] - first
+                self._soon(lambda: self._tasks.spawn(self._server.serve(listener), "relay"))
+        return self._offset
+
+    def hold(self, relay: str, offset: int, incarnation: int) -> None:
+        """Keep a line to a relay. It replaces the present one."""
+        self._soon(partial(self._hold, relay, offset, incarnation))
+
+    def hang_up(self, relay: str) -> None:
+        self._soon(partial(self._hang_up, relay))
+
+    def expel(self, node_id: str) -> None:
+        """End all forwarding from and to a revoked node."""
+        if self._loop is not None:
+            self._soon(lambda: self._server.expel(node_id))
+
+    def way_to(self, host: str) -> Way:
+        """How to connect to a host, which may be one of ``relayed_address``."""
+        if _THROUGH not in host:
+            return DIRECT
+        self._start()
+        return Way(relay=_target_at(host).via.relay, proxy=self)
+
+    def endpoint_for(self, host: str, port: int) -> str:
+        """Implements ``Proxy``."""
+        return endpoint_of(LOOPBACK, self._stand_ins.port_for(host, port))
+
+    async def call(self, host: str, port: int) -> socket.socket:
+        """Implements ``Proxy``."""
+        called: Future[socket.socket] = Future()
+        self._soon(lambda: self._tasks.spawn(self._call_for(called, host, port), "call through a relay"))
+        try:
+            return await asyncio.wrap_future(called)
+        except asyncio.CancelledError:
+            if not called.cancel() and called.exception() is None:
+                release(called.result())
+            raise
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def stop(self) -> None:
+        """End the thread, and all its connections. Call this when ZeroMQ's sockets are closed. Blocks for a moment."""
+        if self._thread is not None and self.is_running:
+            self._soon(lambda: self._stopped.set_result(None))
+            self._thread.join(STOP_S)
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        if self._loop is None:
+            loop = (loop_factory() or asyncio.new_event_loop)()
+            self._stopped, self._pipes = loop.create_future(), Pipes(loop)
+            self._server = RelayServer(
+                self._keys, self._name_of, self._pipes, self._tasks, self.incidents, self._limits
+            )
+            self._stand_ins = StandIns(self._call, self._pipes, self._tasks)
+            self._thread = threading.Thread(target=self._run, args=(loop,), name="zmesh-relay", daemon=True)
+            self._thread.start()
+            self._loop = loop
+        return self._loop
+
+    def _soon(self, action: Callable[[], object]) -> None:
+        loop = self._start()
+        with suppress(RuntimeError):  # the node has left
+            loop.call_soon_threadsafe(action)
+
+    # -- on the relay's thread -----------------------------------------------------------------------------------------
+
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            loop.run_until_complete(self._stopped)
+            loop.run_until_complete(self._finish())
+        finally:
+            loop.close()
+
+    async def _finish(self) -> None:
+        """This node's last frames, such as its goodbye, may still be in a pipe."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_FRAMES_S):
+                await self._pipes.ended(self._stand_ins)
+        await self._tasks.close()
+        self._pipes.close()
+
+    def _hold(self, relay: str, offset: int, incarnation: int) -> None:
+        self._hang_up(relay)
+        line = Line(relay, offset, incarnation, self._keys, self, self._pipes, self._tasks, self._patience_s)
+        self._lines[relay] = line, self._tasks.keep("line to a relay", line.keep)
+
+    def _hang_up(self, relay: str) -> None:
+        if relay in self._lines:
+            self._lines.pop(relay)[1].cancel()
+
+    def line_changed(self, line: Line) -> None:
+        self._changed(line.relay, LineState(line.is_up, line.is_busy, line.failure))
+
+    def find_relay(self, relay: str, offset: int) -> ControlAddress:
+        route = self._route_to(relay)
+        if route is None or route.way.relay or route.port - 1 + offset > 65_535:
+            raise ConnectionAbortedError("this node cannot dial it")
+        return replace(route, port=route.port - 1 + offset)
+
+    async def take_call(self, connection: socket.socket, port: int, line: Line) -> None:
+        """A relay can only lead a call to the node's own ports."""
+        with released_on_failure(connection):
+            if port < PORTS_PER_NODE:
+                host = {"0.0.0.0": LOOPBACK, "::": LOOPBACK}.get(self._ports.host, self._ports.host)
+                self._pipes.join(connection, await dial(host, self._ports.first + port), line)
+            elif port == self._ports.tls_offset and self.take_tls is not None:
+                self.take_tls(connection, str(connection.getpeername()[0]))
+            else:
+                raise ConnectionRefusedError
+
+    async def _call(self, host: str, port: int) -> Called:
+        target = _target_at(host)
+        if not 0 <= port < BLOCK_STEP:
+            raise ConnectionRefusedError
+        name = name_hash(target.node_id)
+        if target.via.relay == self._node_id:
+            connection, guest = await self._server.ring(self._node_id, name, target.incarnation, port)
+            return connection, (guest, target.node_id)
+        relay = self.find_relay(target.via.relay, target.via.offset)
+        return await ask_relay(self._keys, relay, RelayRequest(Wish.CALL, target.incarnation, port, name)), ()
+
+    async def _call_for(self, called: Future[socket.socket], host: str, port: int) -> None:
+        try:
+            connection, _ = await self._call(host, port)
+        except OSError as error:
+            if called.set_running_or_notify_cancel():
+                called.set_exception(error)
+        else:
+            if called.set_running_or_notify_cancel():
+                called.set_result(connection)
+            else:
+                release(connection)

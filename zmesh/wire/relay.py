@@ -1,0 +1,82 @@
+"""The bytes between a relay and the members that use it (docs/spec/16-relays.md)."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import struct
+from typing import Final, NamedTuple
+
+PROTOCOL: Final = b"zmesh relay 1\n"
+NAME_BYTES: Final = 16
+_REQUEST: Final = struct.Struct(f">BBQ{NAME_BYTES}s")
+_SIGNAL: Final = struct.Struct(">BBQ")
+REQUEST_BYTES: Final = _REQUEST.size
+SIGNAL_BYTES: Final = _SIGNAL.size
+PING: Final = b"\x01"  # all that a guest sends on its line
+
+
+class Wish(enum.IntEnum):
+    """What a connection to a relay is for."""
+
+    STAY = 1  # be the line of a guest
+    CALL = 2  # be joined with a guest
+    ANSWER = 3  # be joined with a caller
+
+
+class Reply(enum.IntEnum):
+    """The relay's last byte of the handshake."""
+
+    GRANTED = 1
+    UNKNOWN = 2  # the key is not that of an admitted node
+    ABSENT = 3  # the guest or the caller is not there
+    FULL = 4
+
+
+class Word(enum.IntEnum):
+    """What a relay tells a guest."""
+
+    IDLE = 1  # answers a ping: no call is joined with this guest
+    BUSY = 2  # answers a ping: some are
+    RING = 3
+
+
+class RelayRequest(NamedTuple):
+    """What a member sends with its first packet. The proofs of both sides cover it."""
+
+    wish: Wish
+    number: int  # the incarnation of the guest; for an answer, the number of the ring
+    port: int = 0  # of a call: counted from the guest's first port, which is 0
+    name: bytes = bytes(NAME_BYTES)  # of a call: see ``name_hash``
+
+
+class Signal(NamedTuple):
+    """A message from a relay to a guest."""
+
+    word: Word
+    port: int = 0
+    number: int = 0
+
+
+def name_hash(node_id: str) -> bytes:
+    return hashlib.blake2b(node_id.encode(), digest_size=NAME_BYTES).digest()
+
+
+def encode_request(request: RelayRequest) -> bytes:
+    return _REQUEST.pack(request.wish, request.port, request.number, request.name)
+
+
+def decode_request(data: bytes) -> RelayRequest:
+    """Raises ``ValueError``."""
+    wish, port, number, name = _REQUEST.unpack(data)
+    return RelayRequest(Wish(wish), number, port, name)
+
+
+def encode_signal(signal: Signal) -> bytes:
+    return _SIGNAL.pack(*signal)
+
+
+def decode_signal(data: bytes) -> Signal:
+    """Raises ``ValueError``."""
+    word, port, number = _SIGNAL.unpack(data)
+    return Signal(Word(word), port, number)
