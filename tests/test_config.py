@@ -24,9 +24,9 @@ from zmesh.config import (
     Preset,
     membership_settings,
     parse_address,
+    parse_advertised,
     parse_discovery_address,
     parse_etcd_address,
-    parse_host,
     parse_peer_address,
     without_secrets,
 )
@@ -75,7 +75,7 @@ def test_a_setting_is_taken_as_people_give_it(name: str, given: object, taken: o
         ("listen", 7650, r"listen must be a string \(tcp://HOST:PORT\), not a number"),
         ("bootstrap", "*", r"bootstrap: address '\*' can be listened on, but not dialled"),
         ("bootstrap", [("10.0.0.5", 7650)], r"bootstrap must be a list of strings \(tcp://HOST:PORT\)"),
-        ("advertise", ["10.0.0.5:1"], "advertise: host '10.0.0.5:1': leave out the port"),
+        ("advertise", ["10.0.0.5:0"], "advertise: address '10.0.0.5:0' is not an address that other"),
         ("mdns", None, "mdns is None, and must be true or false"),
         ("zone", "a\nb", r"zone: 'a\\nb' must be printable"),
         ("preset", "wam", "preset is 'wam', and must be one of local, lan, wan, patient"),
@@ -254,28 +254,47 @@ def test_what_can_be_listened_on_alone_is_not_dialled(text: str) -> None:
 
 @pytest.mark.parametrize("host", ["10.0.0.5", "fd00::5", "desk", "desk.example.org"])
 @pytest.mark.parametrize("form", ["{}", "tcp://{}", " {}/"])
-def test_a_host_needs_no_port(host: str, form: str) -> None:
-    assert parse_host(form.format(host)) == host
-
-
-def test_the_brackets_of_a_host_are_left_out() -> None:
-    assert parse_host("[fd00::5]") == "fd00::5"
+def test_an_advertised_host_needs_no_port(host: str, form: str) -> None:
+    assert parse_advertised(form.format(host)) == (host, None)
 
 
 @pytest.mark.parametrize(
-    ("host", "told"),
+    ("text", "kept", "parsed"),
     [
-        ("", "neither an IP address nor a host name"),
+        ("[fd00::5]", "fd00::5", ("fd00::5", None)),
+        ("fd00::5:7650", "fd00::5:7650", ("fd00::5:7650", None)),
+        (" TCP://10.0.0.5:17650/", "10.0.0.5:17650", ("10.0.0.5", 17650)),
+        ("[fd00::5]:17650", "[fd00::5]:17650", ("fd00::5", 17650)),
+        ("fe80::1%eth0:17650", "[fe80::1%eth0]:17650", ("fe80::1%eth0", 17650)),
+        ("desk:7650", "desk:7650", ("desk", 7650)),
+    ],
+)
+def test_an_advertised_address_may_have_a_mapped_port(text: str, kept: str, parsed: tuple[str, int | None]) -> None:
+    assert NetworkConfig(advertise=(text,)).advertise == (kept,)
+    assert parse_advertised(kept) == parsed
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ("", "is not HOST or HOST:PORT"),
+        (":17650", "is not HOST or HOST:PORT"),
+        ("a b", "is not HOST or HOST:PORT"),
+        ("http://desk:17650", "is not HOST or HOST:PORT"),
         ("*", "not an address that other nodes can connect to"),
+        ("[::]:17650", "not an address that other nodes can connect to"),
         ("tcp://0.0.0.0", "not an address that other nodes can connect to"),
-        ("tcp://10.0.0.5:7650", "leave out the port, as the node adds its own: 10.0.0.5"),
-        ("a b", "neither an IP address nor a host name"),
+        ("desk:0", "not an address that other nodes can connect to"),
+        ("desk:65533", "the port must be at most 65532"),
+        ("desk:17650-17659", "name only the first outer port, as in desk:17650,"),
+        ("10.0.0.5:17650:7650", "name only the first outer port, as in 10.0.0.5:17650,"),
+        ("fd00::5:17650", r"goes in brackets, as in \[fd00::5\]:17650"),
         ("1.2.3", "no IPv4 address"),
     ],
 )
-def test_a_host_is_a_host_alone(host: str, told: str) -> None:
+def test_a_wrong_advertised_address_is_refused_with_the_right_form(text: str, told: str) -> None:
     with pytest.raises(ConfigurationError, match=told):
-        parse_host(host)
+        parse_advertised(text)
 
 
 @pytest.mark.parametrize(

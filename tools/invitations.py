@@ -21,7 +21,6 @@ from zmesh.tools.options import (
     ClientChoice,
     Reports,
     keystore_of,
-    local_addresses,
     network_command,
     seconds,
     whole_number,
@@ -60,7 +59,18 @@ def invite_on_disk(choice: ClientChoice, is_list: bool, withdraw: str | None, **
     if is_list:
         return None if has_way_out(choice) else invite_alone(choice, is_list, withdraw)
     config = choice.network_config()
-    return _make(config, Terms(**terms), local_addresses(config), for_scripts=True)
+    return _make(config, Terms(**terms), _outer_addresses(config)[:MAX_ADDRESSES], for_scripts=True)
+
+
+def _outer_addresses(config: NetworkConfig) -> list[str]:
+    """The addresses of this machine's nodes, without those that they have added for their neighbours."""
+    keystore = keystore_of(config)
+    return [
+        address
+        for node in (keystore.running() if keystore.exists() else ())
+        for index, address in enumerate(node.addresses)
+        if index == 0 or not address.startswith("tcp://127.0.0.1:")
+    ]
 
 
 def invite_alone(choice: ClientChoice, is_list: bool, withdraw: str | None, **terms: Any) -> Iterable[Report]:

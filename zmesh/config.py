@@ -69,7 +69,9 @@ class NetworkConfig:
     node_id: str | None = _unless_set(None)  # the node's name; None: the host's name, with a number if that is taken
     home: Path = field(default=_unless_set(DEFAULT_HOME))  # the directory of keys and certificates
     listen: str | None = _unless_set(None)  # the first of four ports: "tcp://HOST:PORT"; None: everywhere, from 7650
-    advertise: tuple[str, ...] = _unless_set(())  # names or addresses to announce to others; (): those of this machine
+    # Names or addresses to announce to others: "HOST", or "HOST:PORT" if that port is mapped to the node's first one.
+    # (): those of this machine.
+    advertise: tuple[str, ...] = _unless_set(())
     bootstrap: tuple[str, ...] = _unless_set(())  # nodes to connect to: "tcp://HOST:PORT"
     # Where nodes register and find each other: "consul://HOST", "etcd://HOST,HOST" or "dns://NAME". Several are
     # allowed.
@@ -374,7 +376,7 @@ _SCHEME = "tcp://"
 _HOST_AND_PORT = re.compile(r"(\[[^\[\]/\s]+\]|[\da-fA-F:.]+%[^\[\]:/\s]+|[^\[\]:/\s]+)(?::(\d{1,5}))?")
 _NAME = re.compile(r"\w([\w-]*\w)?(\.\w([\w-]*\w)?)*\.?")
 _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or tcp://desk.local:{DEFAULT_PORT}"
-_LAST_PORT = 65_535
+LAST_PORT = 65_535
 _EVERYWHERE = ("*", "0.0.0.0", "::")
 _ETCD = re.compile(r"(?P<scheme>etcds?)://(?:(?P<user>[^:@/]+):(?P<password>[^@/]*)@)?(?P<hosts>[^@/]+)/?")
 _ETCD_PORT = 2379
@@ -472,7 +474,7 @@ def parse_http_address(address: str) -> tuple[str, int, bool]:
     """
     scheme, _, rest = address.strip().removesuffix("/").rpartition("://")
     match = _HOST_AND_PORT.fullmatch(f"127.0.0.1:{rest}" if rest.isdecimal() else rest)
-    if scheme.lower() not in ("", "http", "https") or match is None or match[2] is None or int(match[2]) > _LAST_PORT:
+    if scheme.lower() not in ("", "http", "https") or match is None or match[2] is None or int(match[2]) > LAST_PORT:
         raise ConfigurationError(f"address {address!r} must be HOST:PORT or https://HOST:PORT, as in 127.0.0.1:8080")
     host = match[1].strip("[]")
     return "0.0.0.0" if host == "*" else host, int(match[2]), scheme.lower() == "https"
@@ -550,21 +552,37 @@ def without_secrets(address: str) -> str:
     return re.sub("://[^@/]*@", "://", address)
 
 
-def parse_host(text: str) -> str:
-    """Parse a host name or IP address that the node announces to others. An IPv6 address is returned without brackets.
+def parse_advertised(text: str) -> tuple[str, int | None]:
+    """Parse an address that the node announces to others into ``(host, port)``.
 
-    Raises ``ConfigurationError``.
+    The port is the one that leads to the node's first port, or None if the numbers are the same. An IPv6 address is
+    returned without brackets. Raises ``ConfigurationError``.
     """
-    host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
-    if host in _EVERYWHERE:
-        raise ConfigurationError(f"host {text!r} is not an address that other nodes can connect to")
-    if _is_ipv6(host):
-        return host
-    match = _HOST_AND_PORT.fullmatch(host)
-    if match is not None and match[2] is not None:
-        raise ConfigurationError(f"host {text!r}: leave out the port, as the node adds its own: {match[1]}")
-    _check_host(host, f"host {text!r}")
-    return host.strip("[]")
+    host, port = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE), None
+    if not _is_ipv6(host) or ":" in host.partition("%")[2]:
+        if (match := _HOST_AND_PORT.fullmatch(host)) is None:
+            raise ConfigurationError(f"address {text!r} is not {_advertised_form(host)}")
+        host, port = match[1], None if match[2] is None else _port(match[2], text)
+        if not _is_ipv6(host):
+            _check_host(host, f"address {text!r}")
+    if host.strip("[]") in _EVERYWHERE or port == 0:
+        raise ConfigurationError(f"address {text!r} is not an address that other nodes can connect to")
+    return host.strip("[]"), port
+
+
+def _advertised_form(text: str) -> str:
+    """Suggest the right form of an advertised address, similar to what was written if possible."""
+    host, _, port = text.rpartition(":")
+    if _is_ipv6(host) and port.isdigit():
+        return f"clear: an IPv6 address with a port goes in brackets, as in [{host}]:{port}"
+    if ports := re.fullmatch(r"(\[.+\]|[^:]+):(\d{1,5})[-:][-:\d]+", text):
+        return f"HOST:PORT: name only the first outer port, as in {ports[1]}:{ports[2]}, since the others follow it"
+    return "HOST or HOST:PORT, as in 203.0.113.5, home.example.org:17650 or [2001:db8::5]:17650"
+
+
+def _advertised(text: str) -> str:
+    host, port = parse_advertised(text)
+    return host if port is None else f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _check_host(host: str, what: str) -> None:
@@ -876,10 +894,11 @@ _NODE_ONLY = (
     LISTEN,
     Setting(
         "advertise",
-        "a name or address at which others reach this machine, as behind NAT; may be repeated",
+        "a name or address at which others reach this machine, with the port that leads to the node's first one if "
+        "that is mapped; may be repeated",
         ValueKind.LIST,
-        metavar="HOST",
-        parse=parse_host,
+        metavar="HOST[:PORT]",
+        parse=_advertised,
     ),
     Setting(
         "zone",

@@ -355,7 +355,7 @@ class Node:
             given=[parse_peer_address(address) for address in self.config.bootstrap],
             listen_on=(
                 parse_address(self.config.listen or "*")[0],
-                self.record.introduction_port + PORTS_PER_NODE,
+                self._planes.local_address[1] + PORTS_PER_NODE,
             ),
             is_alone=self.credentials.is_alone,
             invite=self.invite,
@@ -543,7 +543,7 @@ class Node:
         self._dial_neighbours()
         self._peer_cache = self._make_peer_cache(has_bootstrap=bool(self._given()))
         self._peer_cache.start()
-        self.credentials.announce(self.info().addresses)
+        self._tell_neighbours()
         renew = partial(
             self.credentials.keep_renewed,
             client=self.config.client,
@@ -750,13 +750,15 @@ class Node:
         identity = self._identity
         port = self.record.introduction_port
         hosts = [host for host in self.record.hosts if not is_loopback(host)] or self.record.hosts
+        more = [(host, port) for host, port in self.record.more_addresses if not is_loopback(host)]
+        addresses = [*((host, port) for host in hosts), *more]
         return NetworkInfo(
             node_id=identity.node_id,
             mesh=identity.mesh,
             mesh_id=identity.mesh_id,
             fingerprint=identity.fingerprint,
             incarnation=self.record.incarnation,
-            addresses=tuple(endpoint_of(host, port) for host in hosts),
+            addresses=tuple(endpoint_of(*address) for address in addresses),
             discovery=self._ways(),
             has_authority=self.credentials.has_authority(),
             is_client=self.config.client,
@@ -786,9 +788,14 @@ class Node:
     def _agents_changed(self, agents: tuple[AgentRecord, ...]) -> None:
         self._change_record(agents=agents)
 
-    def _hosts_changed(self, hosts: tuple[str, ...]) -> None:
-        self._change_record(hosts=hosts)
-        self.credentials.announce(self.info().addresses)
+    def _hosts_changed(self, hosts: tuple[str, ...], more: tuple[tuple[str, int], ...]) -> None:
+        self._change_record(hosts=hosts, more_addresses=more)
+        self._tell_neighbours()
+
+    def _tell_neighbours(self) -> None:
+        """Note in the key directory where this node is. Programs here may not reach an advertised address."""
+        inside = [endpoint_of(*self._planes.local_address)] if self.config.advertise else []
+        self.credentials.announce(tuple(dict.fromkeys((*self.info().addresses, *inside))))
 
     def renumber(self, above: int) -> None:
         """Take a greater incarnation, because the mesh remembers a later start of this node."""

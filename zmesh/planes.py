@@ -240,6 +240,10 @@ class OpenPlanes(Protocol):
     def control(self) -> Control:
         """The control plane."""
 
+    @property
+    def local_address(self) -> tuple[str, int]:
+        """Where programs of this machine reach the node. Its record may have another host, and a mapped port."""
+
     def problems(self) -> list[Incident]:
         """The lasting faults of the control plane and of the carrier."""
 
@@ -260,7 +264,7 @@ class OpenPlanes(Protocol):
         self,
         record: NodeRecord,
         addresses: Sequence[str],
-        hosts_changed: Callable[[tuple[str, ...]], None],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
         incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> Search:

@@ -8,7 +8,7 @@ from typing import Self
 
 from tests.integration.meshes import PATIENCE_S, until
 from zmesh.config import without_secrets
-from zmesh.discovery.addresses import Announcement, machine_id
+from zmesh.discovery.addresses import Announcement, OwnAddresses, machine_id
 from zmesh.discovery.search import Discovery
 from zmesh.errors import KeystoreError
 from zmesh.incidents import IncidentLog
@@ -47,8 +47,7 @@ class Member:
         self._name = without_secrets(address)
         self.discovery = Discovery(
             own,
-            listen_host="127.0.0.1",
-            advertise=(),
+            listening=OwnAddresses("127.0.0.1", own.port),
             addresses=(),
             discover=(address,),
             mdns=False,
@@ -56,7 +55,7 @@ class Member:
             dial=lambda addresses, _: self.dialled.update(addresses),
             forget=self.dialled.difference_update,
             members=lambda: self.members,
-            hosts_changed=lambda _: None,
+            hosts_changed=lambda *_: None,
             incidents=IncidentLog(lambda incident: self.failed.append(incident.reason)),
             is_alone=self._is_alone,
             nearby=self.nearby.append,

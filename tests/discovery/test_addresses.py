@@ -19,6 +19,7 @@ from zmesh.discovery import addresses
 from zmesh.discovery.addresses import (
     BootstrapDiscovery,
     DiscoveredNode,
+    OwnAddresses,
     advertised_hosts,
     best_first,
     is_loopback,
@@ -89,6 +90,18 @@ def test_numeric_addresses_are_recognized(host: str, expected: bool) -> None:
 def test_what_the_user_advertises_wins_over_everything() -> None:
     assert advertised_hosts("*", ["mesh.example", "10.0.0.5", "mesh.example"]) == ("mesh.example", "10.0.0.5")
     assert advertised_hosts("127.0.0.1", ["10.0.0.5"]) == ("10.0.0.5",)
+
+
+def test_a_node_with_mapped_ports_announces_those_first_and_then_its_own() -> None:
+    own = OwnAddresses("10.0.0.5", 7650, (("desk.lan", None), ("home.example", 17650), ("vpn.example", 27650)))
+    assert (own.hosts(), own.port) == (("home.example",), 17650)
+    assert own.more() == (("10.0.0.5", 7650), ("desk.lan", 7650), ("vpn.example", 27650))
+    assert own.on_link() == ("desk.lan", "10.0.0.5")
+
+
+def test_a_node_without_mapped_ports_announces_only_the_advertised_hosts() -> None:
+    own = OwnAddresses("*", 7660, (("home.example", None),))
+    assert (own.hosts(), own.port, own.more(), own.on_link()) == (("home.example",), 7660, (), ("home.example",))
 
 
 def test_more_hosts_than_peers_accept_cannot_be_advertised() -> None:

@@ -7,7 +7,7 @@ from unittest.mock import Mock, call, create_autospec
 
 from tests.discovery.clock import run_virtually
 from zmesh.discovery import mdns
-from zmesh.discovery.addresses import Announcement
+from zmesh.discovery.addresses import Announcement, OwnAddresses
 from zmesh.discovery.search import MDNS_DELAY_S, Discovery
 from zmesh.incidents import IncidentLog
 
@@ -20,8 +20,7 @@ def test_mdns_that_starts_late_announces_what_has_changed_meanwhile(monkeypatch)
     async def main() -> None:
         discovery = Discovery(
             own,
-            listen_host="127.0.0.1",
-            advertise=(),
+            listening=OwnAddresses("127.0.0.1", own.port),
             addresses=(),
             discover=(),
             mdns=True,

@@ -194,7 +194,7 @@ def test_a_join_string_is_not_in_the_repr() -> None:
         (["--bootstrap", "foo"], {}, "--bootstrap: address 'foo' is not tcp://HOST:PORT: write tcp://foo:7650"),
         ([], {"ZMESH_BOOTSTRAP": "a:1,tcp://*:1"}, "ZMESH_BOOTSTRAP: address 'tcp://*:1' can be listened on"),
         (["--listen", "tcp://*:70000"], {}, "--listen: address 'tcp://*:70000': the port must be at most 65532"),
-        (["--advertise", "tcp://10.0.0.5:7650"], {}, "--advertise: host 'tcp://10.0.0.5:7650': leave out the port"),
+        (["--advertise", "desk:1-9"], {}, "--advertise: address 'desk:1-9' is not HOST:PORT"),
         (["--home", ""], {}, "--home: the name of a directory must not be empty"),
         (["--durable-attempts", "0"], {}, "--durable-attempts is '0', and must be a whole number above 0"),
         (["--durable-limit-bytes", "1GiB"], {}, "--durable-limit-bytes is '1GiB', and must be a whole number of bytes"),

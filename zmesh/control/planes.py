@@ -21,14 +21,22 @@ from typing import Final
 import zmq
 from msgspec import Struct
 
-from zmesh.config import PORTS_PER_NODE, NetworkConfig, parse_listen, slowness_of
+from zmesh.config import (
+    DEFAULT_PORT,
+    LAST_PORT,
+    PORTS_PER_NODE,
+    NetworkConfig,
+    parse_advertised,
+    parse_listen,
+    slowness_of,
+)
 from zmesh.control.introduction import RevokedKeys, enrol, renew
 from zmesh.control.thread import ControlPlane
 from zmesh.core.membership.messages import AuthorityPart, NodeRecord, RelayPart, Tenure
 from zmesh.core.trust import CLOCK_GRACE_MS, show_span
 from zmesh.discovery.addresses import (
     Announcement,
-    advertised_hosts,
+    OwnAddresses,
     machine_id,
 )
 from zmesh.discovery.search import Discovery
@@ -68,7 +76,7 @@ from zmesh.security.rulings import Rulings
 from zmesh.storage.messages import MessageFile, MessageStorage
 from zmesh.transport.carrier import NodeCarrier
 from zmesh.transport.tls import tls_socket
-from zmesh.transport.zeromq import BoundSockets, bind_port_block, slow_handshakes
+from zmesh.transport.zeromq import BoundSockets, bind_port_block, endpoint, slow_handshakes
 from zmesh.version import __version__
 from zmesh.wire.limits import MAX_PART_BYTES
 
@@ -129,6 +137,8 @@ class OpenZmqPlanes:
         try:
             self.control = self._make_control(notify)
             self._bound = self._bind(port)
+            self._listening, self._why_unmapped = self._own_addresses(port)
+            self.local_address = self._listening.here
             takes_tls = config.tls and not config.client  # a client ends before a TLS listener would pay off
             self._tls_socket = tls_socket(self._bound.data, self._bound.base_port) if takes_tls else None
         except BaseException:
@@ -185,18 +195,42 @@ class OpenZmqPlanes:
             publish_options=PUBLISH_OPTIONS,
         )
 
+    def _own_addresses(self, asked_port: int | None) -> tuple[OwnAddresses, str]:
+        """Also returns why the mapped addresses of ``advertise`` are left out, or "".
+
+        All programs of a machine may read one variable or file, but a mapping leads to only one of them.
+        """
+        advertise, own = tuple(map(parse_advertised, self._config.advertise)), self._credentials.identity.node_id
+        mapped = [endpoint(host, port) for host, port in advertise if port is not None]
+        others = [node for node in self._credentials.neighbours() if node.node_id != own] if mapped else []
+        base, why = self._bound.base_port, ""
+        if rival := next((node for node in others if not set(mapped).isdisjoint(node.addresses)), None):
+            why = f"node {rival.node_id} of this machine announces that already: give each node a mapping of its own"
+        elif mapped and base != (DEFAULT_PORT if asked_port is None else asked_port):
+            why = (
+                f"it has taken any free port, {base}: name the port to which that is mapped, with "
+                "--listen 'tcp://*:PORT'"
+            )
+        if why:
+            advertise = tuple((host, port) for host, port in advertise if port is None)
+            why = f"this node does not announce {', '.join(mapped)}, because {why}"
+        return OwnAddresses(self._listen_host, base, advertise), why
+
     def policy(self) -> PolicyOrder | None:
         return self._rulings.policy.order if self._rulings.policy is not None else None
 
     def make_record(self) -> NodeRecord:
-        base = self._bound.base_port
+        base = self._listening.port
+        shift = base - self._bound.base_port
+        tls_port = self._tls_socket.getsockname()[1] + shift if self._tls_socket is not None else 0
         return NodeRecord(
             node_id=self._credentials.identity.node_id,
             incarnation=self._credentials.incarnation,
             version=1,
             certificate=self._credentials.identity.certificate,
             machine=machine_id(),
-            hosts=advertised_hosts(self._listen_host, self._config.advertise),
+            hosts=self._listening.hosts(),
+            more_addresses=self._listening.more(),
             introduction_port=base,
             control_port=base + 1,
             data_port=base + 2,
@@ -209,7 +243,7 @@ class OpenZmqPlanes:
             tells_audit=True,
             tenure=Tenure.WORKER if is_worker() else Tenure.UNKNOWN,
             authority=self._credentials.authority_part(),
-            tls_port=self._tls_socket.getsockname()[1] if self._tls_socket is not None else 0,
+            tls_port=tls_port if tls_port <= LAST_PORT else 0,
             relay_part=RelayPart.OFFERS if self._config.relay and not self._config.client else RelayPart.DECLINES,
         )
 
@@ -217,10 +251,12 @@ class OpenZmqPlanes:
         self,
         record: NodeRecord,
         addresses: Sequence[str],
-        hosts_changed: Callable[[tuple[str, ...]], None],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
         incidents: IncidentLog,
         nearby: Callable[[Announcement], None],
     ) -> Discovery:
+        if self._why_unmapped and "advertise" not in self._config.found_elsewhere:
+            incidents.report(IncidentKind.NOT_ADVERTISED, source=record.node_id, reason=self._why_unmapped, always=True)
         own = Announcement(
             node_id=record.node_id,
             mesh=self._credentials.identity.mesh,
@@ -232,8 +268,7 @@ class OpenZmqPlanes:
         )
         return Discovery(
             own,
-            listen_host=self._listen_host,
-            advertise=self._config.advertise,
+            listening=self._listening,
             addresses=addresses,
             discover=self._config.discover,
             mdns=self._config.mdns,

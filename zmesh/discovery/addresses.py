@@ -75,6 +75,52 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
     return tuple(usable if len(usable) <= MAX_HOSTS else most_useful(usable, _interface_addresses()))
 
 
+class OwnAddresses(Struct, frozen=True):
+    """Where a node listens, and the addresses that it therefore announces.
+
+    An advertised address with a port is *mapped*: a router or a container's host forwards that port to the node's first
+    one, and the following ports to the following ones.
+    """
+
+    listen_host: str
+    listen_port: int
+    advertise: tuple[tuple[str, int | None], ...] = ()
+
+    @property
+    def port(self) -> int:
+        """The first port at the ``hosts``."""
+        return next((port for _, port in self.advertise if port is not None), self.listen_port)
+
+    @property
+    def here(self) -> tuple[str, int]:
+        """Where other programs of this machine reach the node."""
+        return "127.0.0.1" if self.listen_host in WILDCARDS else self.listen_host, self.listen_port
+
+    def hosts(self) -> tuple[str, ...]:
+        """The hosts of the node's record, best first."""
+        given = [host for host, port in self.advertise if (port or self.listen_port) == self.port]
+        return advertised_hosts(self.listen_host, given)
+
+    def more(self) -> tuple[tuple[str, int], ...]:
+        """The other addresses of a node with a mapped one, each with its first port.
+
+        They include the machine's own, because many routers do not forward what comes from inside.
+        """
+        if all(port is None for _, port in self.advertise):
+            return ()
+        given = [(host, port or self.listen_port) for host, port in self.advertise]
+        inside = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
+        first = {(host, self.port) for host in self.hosts()}
+        return tuple(each for each in dict.fromkeys((self.here, *given, *inside)) if each not in first)[:MAX_HOSTS]
+
+    def on_link(self) -> tuple[str, ...]:
+        """The hosts at which machines of the same network reach the ``listen_port``."""
+        unmapped = [host for host, port in self.advertise if port is None]
+        if len(unmapped) == len(self.advertise):
+            return advertised_hosts(self.listen_host, unmapped)
+        return tuple(dict.fromkeys((*unmapped, *advertised_hosts(self.listen_host))))[:MAX_HOSTS]
+
+
 def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:
     """``MAX_HOSTS`` of the addresses, in their order. ``interfaces`` has the interface of each.
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
 
-from zmesh.config import ConsulAddress, DnsAddress, parse_discovery_address, without_secrets
+from zmesh.config import LAST_PORT, PORTS_PER_NODE, ConsulAddress, DnsAddress, parse_discovery_address, without_secrets
 from zmesh.discovery.addresses import (
     Announcement,
     BootstrapDiscovery,
     DiscoveredNode,
-    advertised_hosts,
+    OwnAddresses,
     watch_addresses,
 )
 from zmesh.incidents import IncidentKind, IncidentLog
@@ -125,8 +125,7 @@ class Discovery:
         self,
         own: Announcement,
         *,
-        listen_host: str,
-        advertise: Sequence[str],
+        listening: OwnAddresses,
         addresses: Sequence[str],
         discover: Sequence[str],
         mdns: bool,
@@ -134,7 +133,7 @@ class Discovery:
         dial: Callable[[Addresses, bool], None],
         forget: Callable[[Addresses], None],
         members: Callable[[], set[tuple[str, int]]],
-        hosts_changed: Callable[[tuple[str, ...]], None],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
         incidents: IncidentLog,
         is_alone: Callable[[], bool],
         nearby: Callable[[Announcement], None],
@@ -146,7 +145,7 @@ class Discovery:
         ``members`` returns the addresses of the other members. ``delays_mdns`` starts mDNS after ``MDNS_DELAY_S``.
         """
         self._own = own
-        self._listen_host, self._advertise = listen_host, tuple(advertise)
+        self._listening, self._more = listening, listening.more()
         self._candidates = Candidates(dial, forget, members)
         self._hosts_changed, self._incidents = hosts_changed, incidents
         self._is_alone, self._nearby = is_alone, nearby
@@ -176,8 +175,8 @@ class Discovery:
             mesh_id=self._own.mesh_id,
             node_id=self._own.node_id,
             incarnation=self._own.incarnation,
-            port=self._own.port,
-            hosts=self._own.hosts,
+            port=self._listening.listen_port,  # mDNS does not pass a router, so no mapping applies
+            hosts=self._listening.on_link(),
             found=self._candidates.add,
             failed=lambda reason: self._failed("mdns", reason),
             tasks=Tasks(self._incidents),
@@ -274,7 +273,10 @@ class Discovery:
         }
 
     def _describe(self) -> Announcement:
-        return replace(self._own, is_alone=self._is_alone())
+        door, listening = self._own.door, self._listening
+        if door == listening.listen_port + PORTS_PER_NODE:  # any other port is outside a mapped block
+            door = listening.port + PORTS_PER_NODE
+        return replace(self._own, is_alone=self._is_alone(), door=door if door <= LAST_PORT else 0)
 
     def _change(self, own: Announcement) -> None:
         self._own = own
@@ -284,9 +286,10 @@ class Discovery:
     async def _watch_interfaces(self) -> None:
         async with aclosing(watch_addresses()) as changes:
             async for _ in changes:
-                hosts = advertised_hosts(self._listen_host, self._advertise)
-                if hosts != self._own.hosts:
+                hosts, more = self._listening.hosts(), self._listening.more()
+                if (hosts, more) != (self._own.hosts, self._more):
+                    self._more = more
                     self._change(replace(self._own, hosts=hosts))
-                    self._hosts_changed(hosts)
+                    self._hosts_changed(hosts, more)
                 if self._mdns is not None:
-                    await self._mdns.update_hosts(hosts)
+                    await self._mdns.update_hosts(self._listening.on_link())

@@ -827,6 +827,7 @@ class OpenSimulatedPlanes:
         settings, rulings = membership_settings(config.effective_timings), SimulatedRulings(host, config.mesh_name)
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
         self.control = SimulatedControl(self.process)
+        self.local_address = (host.identity, self.process.record.introduction_port)
         self.is_serving = False  # the control plane
         self.is_open = True
 
@@ -846,7 +847,7 @@ class OpenSimulatedPlanes:
         self,
         record: NodeRecord,
         addresses: Sequence[str],
-        hosts_changed: Callable[[tuple[str, ...]], None],
+        hosts_changed: Callable[[tuple[str, ...], tuple[tuple[str, int], ...]], None],
         incidents: IncidentLog,
         nearby: Callable[[Any], None],
     ) -> SimulatedSearch:
