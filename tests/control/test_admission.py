@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from perf._servers import node_port
 from tests.control.mesh import (
     PATIENCE_S,
+    PATIENT,
     Mesh,
     Node,
     has_judged_all,
@@ -223,12 +224,13 @@ def test_members_would_be_told_of_where_nobody_remembers_who_was_let_in(
 
 @pytest.mark.parametrize("until", ["refused", pytest.param("reported", marks=pytest.mark.slow)])
 def test_an_unknown_key_is_refused_on_the_members_ports(
-    pair: tuple[Node, Node], until: str, monkeypatch: pytest.MonkeyPatch
+    mesh: Mesh, until: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "CONTROL_HOLD_S", 0.0)
-    a, _ = pair
-    keys = NodeKeys.generate()
-    with client(keys, a.identity.curve_public, a.port + 1) as dealer:
+    with (
+        Node(mesh.identity("a"), timings=replace(PATIENT, least_wait_s=0.0)) as a,
+        client(NodeKeys.generate(), a.identity.curve_public, a.port + 1) as dealer,
+    ):
         wait_for(lambda: a.plane.statistics().keys_refused, "the stranger is refused")
         assert not dealer.poll(0, zmq.POLLOUT)
         if until == "reported":

@@ -1,10 +1,13 @@
-"""Which requests to join wait for others, and for how long."""
+"""Which requests to join wait for others, and for how long; and who speaks first afterwards."""
 
 from __future__ import annotations
 
 from math import inf
 
-from zmesh.control.crowd import FEW_MISSING_S, LONGEST_S, LOOK_S, MANY_MISSING_S, Crowd
+import pytest
+
+from tests.core.membership.test_parts import alive
+from zmesh.control.crowd import FEW_MISSING_S, LONGEST_S, LOOK_S, MANY_MISSING_S, NEWCOMER_S, Crowd, FirstWord
 from zmesh.core.membership.messages import ViewRequest
 from zmesh.core.membership.stewards import CROWD
 
@@ -56,4 +59,30 @@ def test_a_newcomer_that_says_goodbye_is_not_proposed_afterwards() -> None:
     for name in NAMES:
         crowd.holds(0.0, name, REQUEST)
     crowd.forget("n0")
+    assert crowd.held() == NAMES[1:]
     assert list(crowd.release(LONGEST_S)) == NAMES[1:]
+
+
+def begins(own: str, before: list[str], after: list[str], new: str) -> bool:
+    """Whether a node speaks to a new member within a second. All have started at once, so the names decide."""
+    first_word = FirstWord()
+    for names in (before, after):
+        first_word.follow({name: alive(name) for name in names})
+    wait_s = first_word.wait_s(alive(own), alive(new))
+    assert wait_s < 1.0 or wait_s == NEWCOMER_S
+    return wait_s < 1.0
+
+
+@pytest.mark.parametrize("own_view", [["n0"], ["n0", "n1"]])
+def test_a_node_that_was_alone_or_in_a_small_view_of_its_own_speaks_first(own_view: list[str]) -> None:
+    assert begins("n0", own_view, NAMES, "n5")
+
+
+def test_a_member_leaves_the_first_word_to_a_newcomer() -> None:
+    assert not begins("n0", NAMES[:9], NAMES[:10], "n9")
+
+
+def test_of_two_that_take_each_other_for_newcomers_one_speaks_first() -> None:
+    before = NAMES[:8]
+    assert not begins("n8", [*before, "n8"], NAMES[:10], "n9")
+    assert begins("n9", [*before, "n9"], NAMES[:10], "n8")

@@ -40,14 +40,14 @@ HERE, ELSEWHERE = "192.0.2.1", "192.0.2.2"  # only named in requests
 class Gate:
     """A ZAP handler with its allow list, and a socket that asks it as libzmq does."""
 
-    def __init__(self, home):
+    def __init__(self, home, **waits):
         self.mesh = Mesh(home, "lab")
         own = self.mesh.identity("a")
         self.verifier = Verifier(own.mesh_id, own.authority_public)
         self.now, self.now_ms, self.incidents = 0.0, now_ms(), []
         self.context, self.allowed = zmq.Context(), AllowList()
         self.log = IncidentLog(self.incidents.append)
-        self.zap = ZapHandler(self.context, self.allowed, self.log, lambda: self.now_ms, lambda: self.now)
+        self.zap = ZapHandler(self.context, self.allowed, self.log, lambda: self.now_ms, lambda: self.now, **waits)
         self._keys = {}
         self._asking = self.context.socket(zmq.DEALER)
         self._asking.connect(ZAP_ENDPOINT)
@@ -243,6 +243,15 @@ def test_a_key_is_reported_if_it_is_still_unknown_a_while_after_its_first_reques
     gate.review(STRANGER_GRACE_S)
     assert [(incident.kind, incident.source) for incident in gate.incidents] == [("refused_key", ELSEWHERE)]
     assert gate.zap.strangers == {}
+
+
+def test_a_patient_node_waits_longer_before_it_reports_a_key(tmp_path):
+    with closing(Gate(tmp_path, least_wait_s=3 * STRANGER_GRACE_S)) as gate:
+        gate.ask(key_number(1))
+        gate.review(3 * STRANGER_GRACE_S - 0.01)
+        assert gate.incidents == []
+        gate.review(3 * STRANGER_GRACE_S)
+        assert [incident.kind for incident in gate.incidents] == ["refused_key"]
 
 
 def test_an_expelled_key_is_turned_away_at_once_and_is_no_stranger(gate):

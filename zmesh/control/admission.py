@@ -205,9 +205,11 @@ class ZapHandler:
         now_ms: Callable[[], int],
         clock: Callable[[], float] = time.monotonic,
         slowness: float = 1.0,
+        least_wait_s: float = 0.0,
     ) -> None:
-        """``slowness``: see ``slowness_of``."""
+        """``slowness``: see ``slowness_of``. ``least_wait_s`` is that of ``Timings``: a stalled node learns late."""
         self._slowness = slowness
+        self._grace_s = max(STRANGER_GRACE_S * slowness, least_wait_s)
         self.allowed = allowed
         self._incidents = incidents
         self.now_ms = now_ms
@@ -255,7 +257,7 @@ class ZapHandler:
         """
         now = self._clock()
         self._settle([held for held in self._held if held.until <= now])
-        long_ago = now - STRANGER_GRACE_S * self._slowness
+        long_ago = now - self._grace_s
         for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
             stranger = self.strangers.pop(key)
             if self.allowed.by_key(key) is None:

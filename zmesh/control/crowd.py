@@ -2,16 +2,16 @@
 
 Stewards collect joins too, but see only those that were proposed. The node that newcomers turn to also sees those that
 it has not answered yet. If it is slow, they would trickle into the mesh, and each view costs all members work, which on
-a shared machine slows it further (docs/design/03-membership.md).
+a shared machine slows it further (docs/design/03-membership.md). ``FirstWord`` says who speaks first after that view.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final
 
-from zmesh.core.membership.messages import MembershipMessage
+from zmesh.core.membership.messages import Alive, MembershipMessage
 from zmesh.core.membership.stewards import CROWD
 from zmesh.core.membership.view import MAX_MEMBERS
 
@@ -42,6 +42,10 @@ class Crowd:
     def is_there(self) -> bool:
         """Whether more than a few nodes are joining here."""
         return bool(self._waiting) or len(self._expected) > CROWD
+
+    def held(self) -> list[str]:
+        """The nodes whose requests wait. Safe on any thread."""
+        return list(self._waiting)
 
     def introduced(self, now: float, node_id: str) -> None:
         """Expect the request of a node that is no member."""
@@ -87,3 +91,36 @@ class Crowd:
         before = now - LONGEST_S * self._slowness
         while self._expected and next(iter(self._expected.values())) < before:
             del self._expected[next(iter(self._expected))]
+
+
+NEWCOMER_S: Final = 10.0  # how long a new member may refuse our connections because it has no view yet
+TOGETHER_MS: Final = 60_000  # nodes that have started within this time may join in one view
+PER_FELLOW_S: Final = 0.02  # for each of them to get that view
+
+
+class FirstWord:
+    """Decides how long this node leaves the first word to a new member, which may have no view yet.
+
+    The node that has just joined begins. Each of two may take the other for that one, if their views grew in steps.
+    So the one that started later begins in any case.
+    """
+
+    def __init__(self) -> None:
+        self._members: Mapping[str, Alive] = {}
+        self._has_joined = False
+        self._fellows: int | None = None  # counted when needed
+
+    def follow(self, members: Mapping[str, Alive]) -> None:
+        """Note the present view. A node that comes from one of at most half its size has just joined."""
+        if members is not self._members:
+            self._has_joined = len(members) >= 2 * len(self._members)
+            self._members, self._fellows = members, None
+
+    def wait_s(self, own: Alive, new: Alive) -> float:
+        """Even the one that begins waits: those that have started with it need time to get the view."""
+        if not self._has_joined and (own.incarnation, own.node_id) < (new.incarnation, new.node_id):
+            return NEWCOMER_S
+        if self._fellows is None:
+            started = (alive.incarnation for alive in self._members.values())
+            self._fellows = sum(abs(at_ms - own.incarnation) < TOGETHER_MS for at_ms in started) - 1
+        return min(PER_FELLOW_S * self._fellows, NEWCOMER_S)

@@ -16,7 +16,7 @@ import zmq
 from zmesh.config import PORTS_PER_NODE, Timings, membership_settings
 from zmesh.control.admission import AdmittedNode, AllowList
 from zmesh.control.connections import GOODBYE_LINGER_MS, ControlLinks, PeerRoutes, PortProbes, Reactor, receive_frames
-from zmesh.control.crowd import Crowd
+from zmesh.control.crowd import NEWCOMER_S, Crowd, FirstWord
 from zmesh.control.notices import ENDS, MemberNotices
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.machine import Membership
@@ -212,7 +212,7 @@ class Members:
         self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
         self.has_news = True  # whether ``review`` is needed within a second
         self._contact_at = clock()
-        self._size = 1  # of the view before the present input
+        self._first_word = FirstWord()
         self._was_near = True  # at any time since the last review: only then do notices wait for routes
         self._noted_view = 0  # the digest of the view whose members were recorded last
         self._revoked = self.rulings.revoked()
@@ -246,7 +246,7 @@ class Members:
 
     def awaited(self) -> set[str]:
         """See ``Control.awaited``. Safe on any thread."""
-        return self._notices.awaited().union(self.machine.hosts())
+        return self._notices.awaited().union(self.machine.hosts(), self._crowd.held() if len(self.view) == 1 else ())
 
     def records(self) -> Iterator[NodeRecord]:
         """The records of the other members, as far as they have arrived."""
@@ -354,8 +354,8 @@ class Members:
         self._probes.handle_timeout()
         for node_id in [node_id for node_id, at in self._returning.items() if at <= now]:
             del self._returning[node_id], self.plane_state.expelled[node_id]
-        for sender, request in self._crowd.release(now).items() if self._crowd.due <= now else ():
-            self._do(self.machine.receive(self._clock(), sender, request))
+        if self._crowd.due <= now and (requests := self._crowd.release(now)):
+            self._do(self.machine.admit(self._clock(), requests))
         if (due := self.machine.next_deadline()) is not None and due <= now:
             self._note_data_traffic()
             self._do(self.machine.handle_timeout(self._clock()))
@@ -412,12 +412,12 @@ class Members:
             self._crowd.introduced(self._clock(), contact.node_id)
         self._routes.greeted_by(contact, is_in_crowd=self._crowd.is_there)
         self._notices.settle(contact.node_id)
-        self._meet(contact)
+        self._meet(contact, is_in_crowd=self._crowd.is_there)
 
-    def _meet(self, contact: Contact) -> None:
+    def _meet(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
         if contact.node_id not in self.machine.view.members:
             self.strangers[contact.node_id] = self._clock()
-        self._do(self.machine.meet(self._clock(), contact))
+        self._do(self.machine.meet(self._clock(), contact, is_in_crowd=is_in_crowd))
 
     def introduced(
         self, verified: VerifiedCertificate, certificate: bytes, contact: Contact, route: ControlAddress
@@ -581,14 +581,12 @@ class Members:
 
     def _do(self, effects: Sequence[MembershipEffect]) -> None:
         members = self.machine.view.members
-        # A node that comes from a small view of its own has just joined too. Else both sides would wait for the other.
-        has_joined, self._size = len(members) >= 2 * self._size, len(members)
-        newcomer_s = self._wait_for_fellows_s() if has_joined else NEWCOMER_S
+        self._first_word.follow(members)
         for effect in effects:
             match effect:
                 case NotifyMember():
                     self.has_news = True
-                    self._member_changed(effect, newcomer_s)
+                    self._member_changed(effect)
                 case NotifyRecord():
                     self._record_came(effect.alive, effect.record)
                 case SendToAll(to_all, message):
@@ -600,15 +598,6 @@ class Members:
                     self._probe_port(to.node_id)
                 case _:
                     self._do_seldom(effect)
-
-    def _wait_for_fellows_s(self) -> float:
-        """How long a node that has just joined waits before it speaks to its neighbours, which wait for it to begin.
-
-        Those that have started with it may not have the view yet, and the more they are, the longer that takes.
-        """
-        own = self.machine.own.incarnation
-        fellows = sum(abs(alive.incarnation - own) < TOGETHER_MS for alive in self.view.members.values())
-        return min(PER_FELLOW_S * (fellows - 1), NEWCOMER_S)
 
     def _do_seldom(self, effect: MembershipEffect) -> None:
         match effect:
@@ -628,14 +617,14 @@ class Members:
         if route is not None:
             self._probes.probe(node_id, route)
 
-    def _member_changed(self, change: NotifyMember, newcomer_s: float) -> None:
+    def _member_changed(self, change: NotifyMember) -> None:
         kind, alive = change.kind, change.alive
         self._was_near |= self.machine.view.is_near
         node_id = alive.node_id
         if kind not in ENDS:
             is_new = self.strangers.pop(node_id, None) is None and not self.allowed.by_name(node_id)
             if is_new and kind is MemberEventKind.JOINED:
-                self._outgoing.joined(node_id, newcomer_s)
+                self._outgoing.joined(node_id, self._first_word.wait_s(self.machine.own, alive))
             try:
                 self.allowed.admit_by_statement(alive, self._verifier, now_ms())
             except CertificateRefused as refusal:
@@ -666,9 +655,6 @@ class Members:
                 self._tell_record(known)
 
 
-NEWCOMER_S: Final = 10.0  # how long a new member may refuse our connections because it has no view yet
-TOGETHER_MS: Final = 60_000  # nodes that have started within this time may join in one view
-PER_FELLOW_S: Final = 0.02  # for each of them to get that view
 DISTINCT: Final = 64  # waiting frames of one kind for a connection; of the kinds below, only the newest waits
 REPLACEABLE: Final = (Heartbeat, Hello, ViewNotice, ViewRequest)
 

@@ -86,7 +86,9 @@ class ControlPlane:
         self._is_informed = trusted
         self._incidents = IncidentLog(notify)
         self.allowed = AllowList()
-        self.zap = ZapHandler(context, self.allowed, self._incidents, now_ms, slowness=slowness_of(timings))
+        self.zap = ZapHandler(
+            context, self.allowed, self._incidents, now_ms, time.monotonic, slowness_of(timings), timings.least_wait_s
+        )
         keys = (identity.curve_public, identity.curve_secret)
         self.relays = RelayThread(identity.node_id, keys, IncidentLog(notify), timings.dead_after_s, RelayLimits())
         self.loop: ControlLoop | None = None

@@ -348,6 +348,23 @@ def test_a_newcomer_that_has_changed_while_it_waits_makes_no_view_of_its_own() -
     assert targets(member.receive(0.1, "joiner", pull), ViewUpdate) == []
 
 
+def test_a_node_that_is_alone_asks_none_of_its_crowd_for_admission() -> None:
+    """Each would make a view of two, and this node would have to merge them one by one."""
+    seed, early = lone("seed"), lone("early")
+    seed.meet(0.1, alive("early").contact)
+    seed.meet(0.1, alive("host").contact)
+    seed.meet(0.1, alive("late").contact, is_in_crowd=True)
+    seed.expect(0.1, early.own)
+    assert set(targets([effect for _, effect in run(seed, 0.1, 3.0)], Hello)) == {"host"}
+
+
+def test_a_crowd_that_was_held_back_is_proposed_at_once() -> None:
+    member, names = late_machine(), ("a", "b", "c")
+    requests = {name: Hello(alive(name), alive(name).token, 0) for name in names}
+    proposals = [each for each in sent(member.admit(0.1, requests)) if isinstance(each, Proposal)]
+    assert {tuple(statement.node_id for statement in each.statements) for each in proposals} == {names}
+
+
 def test_a_member_in_a_smaller_view_of_its_own_is_told_of_the_whole_one() -> None:
     member = late_machine()
     (pull,) = [each for each in sent(member.receive(9.0, "n1", ViewNotice(77, 2))) if isinstance(each, ViewRequest)]

@@ -7,7 +7,7 @@ nothing but the ``Neighbour`` that sent them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec.structs import replace
@@ -197,12 +197,12 @@ class Membership:
             self._do_due()
         return self._end()
 
-    def meet(self, now: float, contact: Contact) -> Sequence[MembershipEffect]:
+    def meet(self, now: float, contact: Contact, *, is_in_crowd: bool = False) -> Sequence[MembershipEffect]:
         """Add a node that was introduced: it can be written to, and its certificate is valid."""
         self.begin(now)
         self._rulings.admitted(contact.node_id)
         if not self.left:
-            self._own_membership.meet(contact)
+            self._own_membership.meet(contact, is_in_crowd=is_in_crowd)
         return self._end()
 
     def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
@@ -210,7 +210,16 @@ class Membership:
         self.begin(now)
         if not self.left and self.state.is_news(alive) and self.state.verifies(alive):
             self.state.meet(alive.contact)
+            self._own_membership.seeds.pop(alive.node_id, None)  # this node admits it, and must not ask it for the same
             self.records.expect(alive, alive.node_id)
+        return self._end()
+
+    def admit(self, now: float, requests: Mapping[str, MembershipMessage]) -> Sequence[MembershipEffect]:
+        """Process the requests that were held back, by their senders. One proposal has them all."""
+        self.begin(now)
+        for sender, request in requests.items():
+            if not self.left and sender not in self.state.excluded:
+                self.HANDLERS[type(request)](self, sender, request)
         return self._end()
 
     def port_probed(self, now: float, node_id: str, outcome: ProbeOutcome) -> Sequence[MembershipEffect]:

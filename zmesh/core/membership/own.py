@@ -122,8 +122,11 @@ class OwnMembership:
         """Whether this node knows that the others have removed it."""
         return self._end is not None
 
-    def meet(self, contact: Contact) -> None:
-        """Ask an introduced node for admission or, if this node has a view already, to merge the two views."""
+    def meet(self, contact: Contact, *, is_in_crowd: bool = False) -> None:
+        """Ask an introduced node for admission or, if this node has a view already, to merge the two views.
+
+        One of a crowd that has turned to this node is not asked: each would make a view of its own, with this node.
+        """
         state = self.state
         is_stranger = contact.node_id not in state.view.members
         if is_stranger:
@@ -131,6 +134,8 @@ class OwnMembership:
         if len(state.view) > 1:
             if is_stranger:
                 state.send_to(contact, Hello(state.own, state.view.digest, len(state.view)))
+            return
+        if is_in_crowd:
             return
         if len(self.seeds) < MAX_SEEDS or contact.node_id in self.seeds:
             self.seeds[contact.node_id] = contact
