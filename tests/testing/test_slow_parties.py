@@ -91,6 +91,21 @@ async def test_requests_beyond_the_limit_fail_and_those_given_up_make_room(mesh)
 
 
 @directed
+async def test_a_burst_that_comes_as_one_batch_is_cut_to_the_limit(mesh):
+    (a, b, sender), worker = await pair(mesh), Worker(0.1)
+    await b.agent(2, handler=worker, concurrency=1, mailbox_limit=1, overflow=Overflow.DROP_OLDEST)
+    await a.call(a.network.registry.wait_for_agent, 2)
+
+    async def burst():
+        for number in range(5):
+            await sender.send(2, b"%d" % number)
+
+    await a.call(burst)
+    await asyncio.sleep(1)
+    assert (worker.got, b.statistics.lost_overflow) == ([b"0", b"4"], 3)
+
+
+@directed
 async def test_handlers_that_never_return_are_a_problem_while_messages_wait(mesh):
     a, _, sender = await pair(mesh, is_local=True)
     await a.agent(2, handler=Worker(31), concurrency=1)
