@@ -27,10 +27,14 @@ MARKS = {"!": Tenure.STAYS, "?": Tenure.UNNAMED, "~": Tenure.WORKER, "-": Tenure
 
 
 def nodes_of(text: str, counts: Mapping[str, int] = {}) -> list[AvailableNode]:
-    """Nodes by age. The first letter of a name is its machine, and a mark after it is a key of ``MARKS``."""
-    names = [(word.rstrip("".join(MARKS)), MARKS.get(word[-1], Tenure.NAMED)) for word in text.split()]
+    """Nodes by age. The first letter of a name is its machine, and a mark after it is a key of ``MARKS``.
+
+    A node with a caret before its name is relayed.
+    """
+    words = [(word.strip("^" + "".join(MARKS)), word) for word in text.split()]
     return [
-        AvailableNode(name, "", age, name[0], tenure, counts.get(name, 0)) for age, (name, tenure) in enumerate(names)
+        AvailableNode(name, "", age, name[0], MARKS.get(word[-1], Tenure.NAMED), counts.get(name, 0), word[0] == "^")
+        for age, (name, word) in enumerate(words)
     ]
 
 
@@ -73,6 +77,11 @@ class Group:
         ("a b c-", "a"),
         ("a- b", "b"),
         ("a- b-", "a"),
+        ("a ^b!", "a"),
+        ("a ^b! ^c!", "a"),
+        ("a b ^c!", "a"),
+        ("a ^b! c ^d! e", "a c e"),
+        ("a~ ^b!", "a"),
     ],
 )
 def test_votes_go_to_nodes_that_stay_on_different_machines(there: str, voters: str) -> None:
@@ -129,6 +138,65 @@ def test_a_vote_returns_to_the_machine_that_had_it() -> None:
     assert group.after(20, "a b d") == "a b d"
     assert group.after(3, "a b d c") == "a b d"
     assert group.after(3, "a b d c") == "a b c"
+
+
+@pytest.mark.parametrize(
+    ("voters", "there", "later"),
+    [
+        ("a", "^a! b", "b"),
+        ("a", "^a! ^b! ^c! d~", "d"),
+        ("a b c", "a b ^c d", "a b d"),
+        ("a b c", "a ^b ^c", "a"),
+        ("a", "^a ^b ^c d-", "a b c"),
+    ],
+)
+def test_a_relayed_voter_loses_its_vote_if_another_node_can_have_it(voters: str, there: str, later: str) -> None:
+    group = Group(voters)
+    assert group.after(19, there) == voters
+    assert group.after(4, there) == later
+
+
+def test_votes_stay_when_a_voter_is_relayed_for_some_seconds() -> None:
+    group = Group("a b c")
+    for _ in range(5):
+        assert {group.after(1, there) for there in ["a ^b c d"] * 15 + ["a b c d"] * 2} == {"a b c"}
+
+
+def test_votes_stay_when_all_voters_become_relayed_one_after_another() -> None:
+    group = Group("a b c")
+    steps = ["^a b c d-"] * 3 + ["^a ^b c d-"] * 3 + ["^a ^b ^c d-"] * 30
+    assert {group.after(1, there) for there in steps} == {"a b c"}
+
+
+def test_a_node_that_was_relayed_must_stay_direct_before_it_votes() -> None:
+    group = Group()
+    assert group.after(100, "a b ^c!") == "a"
+    assert group.after(59, "a b c!") == "a"
+    assert group.after(3, "a b c!") == "a b c"
+
+
+def test_a_relayed_node_does_not_replace_a_missing_voter() -> None:
+    group = Group("a b c")
+    assert {group.after(1, "a b ^d!") for _ in range(70)} == {"a b c", "a"}
+
+
+def test_relayed_nodes_get_no_vote_while_a_direct_one_gets_the_log() -> None:
+    planner, nodes = VoterPlanner(VoterSettings()), nodes_of("^a ^b ^c d")
+    planner.see(0.0, nodes, ())
+    assert planner.review(9.0, Configuration(("a",), ("b", "c", "d")), nodes, {"b": True, "c": True}) is None
+
+
+@pytest.mark.parametrize(("own", "choices", "heirs"), [("a", {}, []), ("^a", {}, ["b"]), ("a", {"b": True}, ["b"])])
+def test_a_server_that_leaves_keeps_its_vote_from_a_laptop(
+    own: str, choices: dict[str, bool], heirs: list[str]
+) -> None:
+    planner, nodes = VoterPlanner(VoterSettings()), nodes_of(f"{own} ^b!")
+    planner.see(0.0, nodes, ["a"])
+    assert planner.heirs(30.0, nodes[0], nodes[1:], ["a"], Seating((), choices)) == heirs
+
+
+def test_an_operator_can_give_a_relayed_node_a_vote() -> None:
+    assert Group(choices={"c": True}).after(8, "a b ^c ^d") == "a b c"
 
 
 def test_another_leader_knows_from_the_store_who_had_the_vote() -> None:

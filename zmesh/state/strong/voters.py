@@ -36,6 +36,7 @@ class VoterSettings(Struct, frozen=True):
     replace_after_s: float = 10.0  # how long a member must be gone before a spare node replaces it,
     drop_after_s: float = 60.0  # and before it is removed without a replacement, if there is no spare node
     together_s: float = 5.0  # a voter that leaves trusts a node that has started no later than this after it
+    relayed_s: float = 20.0  # how long a voter keeps its vote with relays: those outlast a short fault by some seconds
 
 
 class AvailableNode(NamedTuple):
@@ -47,13 +48,15 @@ class AvailableNode(NamedTuple):
     machine: str  # nodes on the same machine fail together
     tenure: int = Tenure.NAMED
     voter_count: int = 0  # the number that it asks for; 0 for none
+    is_relayed: bool = False  # some member cannot dial it: it may be a laptop, and it depends on its relays
 
     @classmethod
     def of(cls, record: NodeRecord) -> AvailableNode:
         tenure = record.tenure
         if tenure not in RANKS and tenure != Tenure.NO_VOTE:  # it is of another version
             tenure = Tenure.UNNAMED if "/" in record.node_id else Tenure.NAMED
-        return cls(record.node_id, record.zone, record.incarnation, record.machine, tenure, record.voter_count)
+        name, is_relayed = record.node_id, bool(record.via)
+        return cls(name, record.zone, record.incarnation, record.machine, tenure, record.voter_count, is_relayed)
 
     @property
     def rank(self) -> int:
@@ -105,6 +108,35 @@ class Seating(NamedTuple):
         return machines.index(machine) if machine in machines else MAX_SENIORS
 
 
+class _RelayedNodes:
+    """Which nodes count as relayed. That begins late for a voter, and ends late, so that votes do not flap."""
+
+    def __init__(self, settings: VoterSettings) -> None:
+        self._settings = settings
+        self._from: dict[str, float] = {}  # when each begins to count
+        self._direct_since: dict[str, float] = {}  # of those that still count
+
+    def see(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
+        before, direct_since = self._from, self._direct_since
+        self._from, self._direct_since = {}, {}
+        for node in available:
+            name = node.name
+            if node.is_relayed:
+                self._from[name] = before.get(name, now + self._settings.relayed_s * (name in voters))
+            elif name in before:
+                since = direct_since.get(name, now)
+                if now - since < min(self._settings.stay_s, since - before[name]):
+                    self._from[name], self._direct_since[name] = before[name], since
+
+    def marked(self, now: float, nodes: Sequence[AvailableNode], voters: Container[str]) -> list[AvailableNode]:
+        """Voters begin to count together, or the last of them would get all votes for a moment."""
+        is_due = all(at <= now for at in self._from.values())
+        return [
+            node._replace(is_relayed=is_due or node.name not in voters) if node.name in self._from else node
+            for node in nodes
+        ]
+
+
 class VoterPlanner:
     """Decides for the leader which nodes should be in the group. It plans one change at a time, as Raft requires."""
 
@@ -117,12 +149,14 @@ class VoterPlanner:
         self._voted: dict[str, float] = {}  # the voters that this node has seen, in order, and when each was last up
         self._away_s: dict[str, float] = {}  # how long each of them was away before it came back
         self._wishes: dict[str, tuple[int, float]] = {}  # by node: the number that it asks for, and when it last did
+        self._relayed = _RelayedNodes(settings)
 
     # -- on every node, since it may become the leader -----------------------------------------------------------------
 
-    def see(self, now: float, available: Sequence[AvailableNode], voters: Iterable[str]) -> None:
+    def see(self, now: float, available: Sequence[AvailableNode], voters: Sequence[str]) -> None:
         """Note which nodes are up, and which vote."""
         began_at = self._began_at = now if self._began_at is None else self._began_at
+        self._relayed.see(now, available, voters)
         for name in voters:
             self._voted.setdefault(name, began_at)
         # The last call may be long ago, and the nodes that were up then have been up until now.
@@ -175,7 +209,7 @@ class VoterPlanner:
         seating = seating._replace(seniors=self.seniors(seating.seniors))
         gone = [name for name in present.members if name not in self._there_since]
         self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
-        fit = [node for node in available if node.name not in damaged]
+        fit = [node for node in self._relayed.marked(now, available, present.voters) if node.name not in damaged]
         if heirs is None:
             settled = [node for node in fit if node.name in present.voters or self._has_settled(now, node, seating)]
             proven = [node for node in settled if self._has_stayed(now, node, present, available, seating)]
@@ -187,7 +221,8 @@ class VoterPlanner:
         members = self._members(now, present, wanted, settled, damaged, seating)
         if missing := [name for name in members if name not in present.members]:  # they get the log before they vote
             return PlannedMembers(present.voters, (*present.learners, *missing))
-        able = [node for node in proven if node.name in present.voters or is_ready.get(node.name)]
+        ready = [node.name for node in proven if is_ready.get(node.name) and (node.name in soon or not node.is_relayed)]
+        able = [node for node in proven if node.name in present.voters or node.name in ready]
         voters = choose_voters(able, seating, count)
         if not voters and any(name in damaged for name in present.voters):
             voters = [node.name for node in fit if node.name in present.voters][:1]
@@ -251,7 +286,8 @@ class VoterPlanner:
         members = list(dict.fromkeys((*wanted, *members)))[:MAX_MEMBERS]
         while len(members) < FEWEST and (rest := [node for node in settled if node.name not in members]):
             used = [node.machine for node in settled if node.name in members]
-            members.append(min(rest, key=lambda node: (node.machine in used, node.rank, node.incarnation)).name)
+            best = min(rest, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
+            members.append(best.name)
         return members + [name for name in kept if name not in members][: max(0, FEWEST - len(members))]
 
     def _has_settled(self, now: float, node: AvailableNode, seating: Seating) -> bool:
@@ -287,8 +323,11 @@ class VoterPlanner:
         """The nodes that may vote once this one has left. With a short program, the vote would be lost for longer."""
         self.see(now, [own, *others], voters)
         seating = seating._replace(seniors=self.seniors(seating.seniors))
+        own, *others = self._relayed.marked(now, [own, *others], voters)
 
         def is_trusted(node: AvailableNode) -> bool:
+            if node.is_relayed and not (own.is_relayed or seating.is_added(node.name)):
+                return False  # it may be asleep when this one returns
             if node.name in seating.seniors or seating.is_added(node.name) or node.tenure == Tenure.STAYS:
                 return True
             is_lesser = node.rank > own.rank and (node.machine == own.machine or node.tenure == Tenure.WORKER)
@@ -301,12 +340,14 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) 
     """An odd number of these nodes: with one more, each decision would need another vote, and outlast no more failures.
 
     ``count`` is the most, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the loss
-    of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first.
+    of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first. Relayed
+    nodes vote only if no other can, or as an operator has chosen.
     """
     allowed = sorted(
         filter(seating.may_vote, nodes),
         key=lambda node: (
             not seating.is_added(node.name),
+            node.is_relayed,
             node.tenure != Tenure.STAYS,
             seating.seniority(node.name),
             node.rank,
@@ -318,9 +359,11 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: Seating, count: int) 
         return []
     added = [node for node in allowed if seating.is_added(node.name)]
     rank = allowed[0].rank  # nodes that are less likely to stay get no vote beside this one
+    has_direct = not all(node.is_relayed for node in allowed)
+    usable = [node for node in allowed if node in added or not (node.is_relayed and has_direct)]
     candidates = [
         node
-        for node in allowed
+        for node in usable
         if node in added
         or node.rank <= max(rank, RANKS[Tenure.UNNAMED])
         or seating.seniority_of_machine(node.name) < MAX_SENIORS  # a server with only workers loses no vote to a laptop
