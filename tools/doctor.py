@@ -393,11 +393,13 @@ ANSWERS: Final = "a node answers"
 REFUSED: Final = "nothing listens there"
 SILENT: Final = "no answer, not even a refusal"
 FOREIGN: Final = "another program listens there"
+MUTE: Final = "a program listens there, and does not answer"
 UNREACHABLE: Final = "there is no route to this machine"
 ADVICE: Final = {
     REFUSED: "start 'zmesh-node' there, and compare the port with the one that it prints",
     SILENT: "most likely a firewall blocks it: open the port that the node prints, and the next three (TCP)",
     FOREIGN: "compare the port with the one that 'zmesh-node' prints there",
+    MUTE: "if it is the node, it is frozen or stopped, as by Ctrl-Z; else compare the port with the one that it prints",
     UNREACHABLE: "compare the address with those that the node prints, and try 'ping' to it",
 }
 
@@ -415,7 +417,7 @@ async def _state(host: str, port: int) -> str:
     except (asyncio.IncompleteReadError, ConnectionResetError):
         return FOREIGN
     except TimeoutError:
-        return SILENT if writer is None else FOREIGN
+        return SILENT if writer is None else MUTE
     except OSError:
         return UNREACHABLE
     finally:
