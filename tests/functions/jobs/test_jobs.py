@@ -1,7 +1,6 @@
 """Jobs as callers see them, in the simulator: spawning, results, questions, cancelling, lists and limits."""
 
 import asyncio
-import contextlib
 import dataclasses
 import itertools
 import json
@@ -12,6 +11,7 @@ import pytest
 import zmesh
 from tests.testing.meshes import simulated
 from zmesh import JobState
+from zmesh.functions.jobs.ledger import Ledger
 
 pytestmark = pytest.mark.computes
 KIB = 1024
@@ -364,14 +364,17 @@ async def test_a_waiter_is_told_when_its_node_leaves(mesh):
 
 
 @simulated
-async def test_a_wait_misses_no_end_that_has_come_since_its_first_look(mesh):
+async def test_a_wait_misses_no_end_that_has_come_since_its_first_look(mesh, monkeypatch):
     node = await serving(mesh, approve)
-    job, other = [await node.remote(approve).spawn(what) for what in ("tea", "milk")]
+    job = await node.remote(approve).spawn("tea")
     await until(job, JobState.ASKING)  # the watch outlasts this
-    ledger = await job._ledger_of(job.function)
-    seen = await ledger.look(job.id, 1.0)
-    await job.cancel()
-    await other.cancel()
-    await asyncio.sleep(0.1)
-    async with contextlib.aclosing(ledger.changes(job.id, seen)) as changes:
-        assert (await anext(changes))[0].state is JobState.CANCELLED
+
+    async def overtaken(*arguments, look=Ledger.look):
+        seen = await look(*arguments)
+        await job.cancel()
+        await asyncio.sleep(0.1)
+        return seen
+
+    monkeypatch.setattr(Ledger, "look", overtaken)
+    with pytest.raises(zmesh.JobCancelled):
+        await job.result(1.0)

@@ -126,7 +126,7 @@ class Run(Call):
         self._unused: dict[str, bytes] = {}  # what earlier starts have recorded, by key
         self._kept: dict[str, JobStep | None] = {}  # all keys of its data, the steps in their order
         self._data_bytes = 0
-        self._stalled, self._obstacle = 0, ""  # its writes that are tried again, and why one does not fit
+        self._retried, self._obstacle = 0, ""  # its writes that are tried again, and why one does not fit
         self._active = 1  # scopes in which nothing is open
         self._busy_threads = 0
         self._has_place = True
@@ -284,12 +284,12 @@ class Run(Call):
             """The fence of a job that was lost or cancelled fails, which must not take the room of its writes."""
             return await self._ledger.store.transact(replace(txn, then=()) if self.is_settled else txn, timeout_s)
 
-        self._stalled += 1
+        self._retried += 1
         try:
             return await self._bench.stalls.outlast(self._ledger.function, self.job_id, first, again, self._explain)
         finally:
-            self._stalled -= 1
-            if self._obstacle and not self._stalled:
+            self._retried -= 1
+            if self._obstacle and not self._retried:
                 self._obstacle = ""
                 self._note_soon(0.0)
 
