@@ -25,6 +25,7 @@ from zmesh.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_addre
 from zmesh.errors import InvitationError, NetworkError, UsageError
 from zmesh.gateway.rights import Permit
 from zmesh.model import AgentMessage, MeshStatus, now_ms
+from zmesh.process.starts import starting
 from zmesh.process.system import abstract_address, is_output_of_container
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Console, ExitCode, Incomplete, Report, logging_to, output_lost, read_input, run_program
@@ -73,7 +74,8 @@ stand in brackets. A flag overrides the variable, and the variable overrides the
 list are separated by commas; a switch is 1 or 0.
 
 With --json, commands are read from standard input, one a line.
-SIGINT (Ctrl-C) and SIGTERM leave the mesh and stop; a second SIGINT stops at once.
+SIGINT (Ctrl-C) and SIGTERM leave the mesh and stop; a second SIGINT stops at once. A start that is still blocked
+5 s after a signal ends with 128 and the signal's number.
 
 exit codes: 0 stopped when asked to; 1 failed while running; 2 wrong usage, configuration or key directory;
 3 the join string or this node's certificate was refused; 130 stopped by a second SIGINT."""
@@ -90,7 +92,8 @@ def _main(argv: Sequence[str] | None) -> int:
     choice = choose(NodeChoice, NODE_SETTINGS, parser.parse_args(argv))
     config = choice.network_config()
     with stop_on_signals() as stop:
-        offers = [offer for spec in choice.agent for offer in load_offers(spec)]
+        with starting():
+            offers = [offer for spec in choice.agent for offer in load_offers(spec)]
         console = Console(sys.stdout, as_json=choice.json, lost=lambda _: stop.set(), is_log=True)
         with logging_to(console, choice.log_level):
             zmesh.run(_run(config, offers, _server_settings(choice), console, stop))
@@ -118,9 +121,10 @@ async def _run_in_mesh(
     """
     network, join = zmesh.AgentNetwork(config), None
     try:
-        if report := await stop.unless_set(asyncio.to_thread(enrolling_report, config)):
-            console.report(report)
-        await stop.unless_set(network.join_network(local_addresses(config), allow_other_mesh=True))
+        with starting():
+            if report := await stop.unless_set(asyncio.to_thread(enrolling_report, config)):
+                console.report(report)
+            await stop.unless_set(network.join_network(local_addresses(config), allow_other_mesh=True))
         if not stop.is_set:
             join = await _serve(network, offers, http, console, stop)
     finally:
@@ -141,7 +145,8 @@ async def _serve(
         agents = []
         for offer in (echo, *offers):
             agents.append(await stack.enter_async_context(offered(network, offer)))
-            await stop.unless_set(start_offer(offer, agents[-1]))
+            with starting():
+                await stop.unless_set(start_offer(offer, agents[-1]))
             if stop.is_set:
                 return None
         await stack.enter_async_context(open_door(network, agents[0]))

@@ -17,6 +17,7 @@ from types import FrameType
 from typing import Any, TextIO, TypeVar
 
 from zmesh.process.forks import handled_signals
+from zmesh.process.starts import lift_limit, limit_start
 from zmesh.process.system import wait_for_input
 from zmesh.tools.console import Console, ExitCode
 
@@ -309,6 +310,7 @@ class StopRequest:
             restore_terminals()
             os._exit(ExitCode.INTERRUPTED)
         self._signum = signum
+        limit_start(signum)
         # A signal handler runs between any two bytecodes, so it must not change the loop's objects directly.
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.set)
@@ -336,5 +338,6 @@ def stop_on_signals() -> Iterator[StopRequest]:
     try:
         yield request
     finally:
+        lift_limit()
         for signum, handler in previous.items():
             signal.signal(signum, handler)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 from collections import deque
 from collections.abc import (
@@ -37,7 +38,7 @@ from zmesh.config import NetworkConfig, parse_peer_addresses
 from zmesh.coordinator.coordinator import Unfinished
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
-from zmesh.errors import ConfigurationError, InvitationError, NotJoined, UsageError
+from zmesh.errors import ConfigurationError, NotJoined, UsageError
 from zmesh.functions.calls import CallOptions, NamedRemote, Remote, RemoteStream, remote_for
 from zmesh.functions.context import Call, CallContext
 from zmesh.functions.host import Functions
@@ -57,6 +58,7 @@ from zmesh.monitoring.doors import DoorRefusal
 from zmesh.node import AuthorityMember, NetworkInfo, Node
 from zmesh.planes import Planes
 from zmesh.process.loop import finished
+from zmesh.process.starts import starting
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import EventStream, Registry
 from zmesh.security import Act, PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus
@@ -111,6 +113,19 @@ class _TakesAnything(Protocol[P, R_co]):
     def __call__(self, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...
 
 
+@contextmanager
+def _explaining_lack() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # ZeroMQ's errors have a number too
+        if getattr(error, "errno", None) not in (errno.EMFILE, errno.ENFILE):
+            raise
+        raise ConfigurationError(
+            "this process cannot open the files and connections that a node needs: close some, or start it with a "
+            "higher limit (`ulimit -n`)"
+        ) from error
+
+
 class AgentNetwork:
     """One node of a mesh.
 
@@ -148,16 +163,18 @@ class AgentNetwork:
         (``AddressInUse``, ``KeystoreError``), ``InvitationError``, ``UsageError``.
         """
         addresses = parse_peer_addresses(addresses, "addresses")
-        async with self._joining:
-            if self._node is not None:
-                raise UsageError("this network has joined already")
-            node = await self._start(addresses)
-        try:
-            await node.wait_until_found(addresses, allow_other_mesh=allow_other_mesh)
-        except (asyncio.CancelledError, InvitationError):
-            if self._is(node):
-                await self.leave_network()
-            raise
+        with starting():
+            async with self._joining:
+                if self._node is not None:
+                    raise UsageError("this network has joined already")
+                with _explaining_lack():
+                    node = await self._start(addresses)
+            try:
+                await node.wait_until_found(addresses, allow_other_mesh=allow_other_mesh)
+            except BaseException:
+                if self._is(node):
+                    await self.leave_network()
+                raise
 
     async def _start(self, addresses: Sequence[str]) -> Node:
         if (planes := self._planes) is None:
@@ -176,7 +193,9 @@ class AgentNetwork:
         try:
             await node.start(addresses)
         except BaseException:
-            await self._stop(node)
+            self._node = None
+            self._functions.close()
+            await finished(node.abandon())
             raise
         return node
 

@@ -38,7 +38,7 @@ from zmesh.monitoring.reach import ReachCheck
 from zmesh.planes import AuthorityHolder, NodeCredentials, Planes, Search
 from zmesh.process.alarms import pulse_s
 from zmesh.process.logs import escape_logs
-from zmesh.process.loop import LoopThread
+from zmesh.process.loop import LoopThread, do_all
 from zmesh.process.tasks import Tasks
 from zmesh.process.threads import in_thread
 from zmesh.registry.registry import Registry, StartupPeers
@@ -90,6 +90,7 @@ SETTLING_HEARTBEATS: Final = 2  # the first heartbeat after a change may be lost
 MAX_INVITATION_ADDRESSES: Final = 16
 MAX_NEIGHBOURS: Final = 8  # on this machine, dialled at the start. One is enough, but some may be shutting down
 NEIGHBOUR_S: Final = 1.0  # for a node of this machine to answer
+ABANDON_STEP_S: Final = 2.0  # for each part to close after a failed start
 JOIN_PATIENCE_S: Final = 3.0  # how long join_network waits for a given address; discovery continues after it
 ANSWERS: Final = (  # incidents that prove that a node answered
     IncidentKind.REFUSED_BY_PEER,
@@ -141,6 +142,13 @@ class Node:
         self._loop = asyncio.get_running_loop()
         self.thread = LoopThread(self._loop)
         self._planes = planes.open(config, credentials, lambda notice: self._coordinator.notify(notice))
+        try:
+            self._make_parts(config, credentials, is_late=is_late)
+        except BaseException:
+            self._planes.abort()
+            raise
+
+    def _make_parts(self, config: NetworkConfig, credentials: NodeCredentials, *, is_late: bool) -> None:
         self.control = self._planes.control
         self.record = self._planes.make_record()
         self.registry = Registry(
@@ -716,32 +724,45 @@ class Node:
             logger.info("left the mesh with %d records that were not acknowledged", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
-        """Say goodbye to the mesh, and close everything. ``leaving`` is that of ``finish``."""
-        await self._files.close()
-        if self._peer_cache is not None:
-            await self._peer_cache.stop()
-        if self._search is not None:
-            await self._search.stop()
-        self.pairing.close()
-        self._coordinator.close()
-        self._partitions.close()
-        self.maintenance.close()
-        await self.messenger.health.close()
+        """Say goodbye to the mesh, and close everything, also if a part fails. ``leaving`` is that of ``finish``."""
+        try:
+            if failures := await do_all(self._closing_steps(leaving)):
+                self._planes.abort()
+                raise failures[0]
+            await self._planes.close()
+        finally:
+            self.credentials.release()
+
+    async def abandon(self) -> None:
+        """Close a node whose start has failed at any step. Parts that never started may fail to close."""
+        self.is_leaving = True
+        limit_s = self.plane.runtime.patient(ABANDON_STEP_S)
+        steps = [self._tasks.close, *self._closing_steps(None), self._planes.abort, self.credentials.release]
+        for failure in await do_all(steps, limit_s):
+            logger.debug("a part of a node that could not start has failed to close", exc_info=failure)
+
+    def _closing_steps(self, leaving: asyncio.Task[Any] | None) -> list[Callable[[], object] | None]:
         farewell = PeerLost("this node has left the mesh")
-        self.messenger.groups.close(farewell)
-        self.durable.leave(farewell)
-        self.messenger.close(farewell)
-        if self._shared is not None:
-            await self._shared.close(farewell)
-        if self._late_start is not None:
-            self._late_start.close()
-        await self.plane.close(leaving)
-        await self.durable.close()
-        await self._planes.stop_control()
-        await self.auditor.close()
-        self.registry.close()
-        await self._planes.close()
-        self.credentials.release()
+        return [
+            self._files.close,
+            None if self._peer_cache is None else self._peer_cache.stop,
+            None if self._search is None else self._search.stop,
+            self.pairing.close,
+            self._coordinator.close,
+            self._partitions.close,
+            self.maintenance.close,
+            self.messenger.health.close,
+            partial(self.messenger.groups.close, farewell),
+            partial(self.durable.leave, farewell),
+            partial(self.messenger.close, farewell),
+            lambda: None if self._shared is None else self._shared.close(farewell),  # a client may create it until then
+            None if self._late_start is None else self._late_start.close,
+            partial(self.plane.close, leaving),
+            self.durable.close,
+            self._planes.stop_control,
+            self.auditor.close,
+            self.registry.close,
+        ]
 
     # -- this node's record --------------------------------------------------------------------------------------------
 

@@ -279,6 +279,9 @@ class OpenPlanes(Protocol):
     async def close(self) -> None:
         """Free the remaining resources, after everything else was closed."""
 
+    def abort(self) -> None:
+        """Free everything, whatever has been started or closed so far. It never waits for a socket that is open."""
+
 
 class Planes(Protocol):
     """Creates the planes of a node."""

@@ -46,7 +46,7 @@ from zmesh.interfaces import ControlNotice, SharedPlaneState
 from zmesh.model import now_ms
 from zmesh.planes import AuthorityHolder, NodeCredentials, StateStorage, VoterMemory
 from zmesh.process.alarms import Alarms
-from zmesh.process.forks import is_worker, listening_ports, peer_endpoints
+from zmesh.process.forks import direct_descriptors, is_worker, listening_ports, peer_endpoints
 from zmesh.process.loop import outcome
 from zmesh.process.memory import keep_freed_memory
 from zmesh.process.open_files import raise_file_limit
@@ -126,6 +126,17 @@ class OpenZmqPlanes:
         self._config = config
         self._credentials = credentials
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._opened = contextlib.ExitStack()  # for ``abort``
+        self._opened.callback(self._context.destroy, 0)
+        try:
+            self._open(config, credentials, notify)
+        except BaseException:
+            self._opened.close()
+            raise
+
+    def _open(
+        self, config: NetworkConfig, credentials: NodeCredentials, notify: Callable[[ControlNotice], None]
+    ) -> None:
         self._context.set(zmq.MAX_SOCKETS, min(MAX_SOCKETS, int(self._context.get(zmq.SOCKET_LIMIT))))
         slowness = slowness_of(config.effective_timings)
         slow_handshakes(self._context, slowness)
@@ -134,16 +145,15 @@ class OpenZmqPlanes:
         self._rulings = credentials.open_rulings()
         self._verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
         self._listen_host, port = parse_listen(config.listen)
-        try:
-            self.control = self._make_control(notify)
-            self._bound = self._bind(port)
-            self._listening, self._why_unmapped = self._own_addresses(port)
-            self.local_address = self._listening.here
-            takes_tls = config.tls and not config.client  # a client ends before a TLS listener would pay off
-            self._tls_socket = tls_socket(self._bound.data, self._bound.base_port) if takes_tls else None
-        except BaseException:
-            self._context.destroy(0)
-            raise
+        self.control = self._make_control(notify)
+        self._bound = self._bind(port)
+        self._opened.callback(self._forget_ports)
+        self._opened.callback(self._bound.close)
+        self._listening, self._why_unmapped = self._own_addresses(port)
+        self.local_address = self._listening.here
+        takes_tls = config.tls and not config.client  # a client ends before a TLS listener would pay off
+        self._tls_socket = tls_socket(self._bound.data, self._bound.base_port) if takes_tls else None
+        self._opened.callback(self._close_tls_socket)
         self.seal = BroadcastSigner(identity, self._verifier, now_ms)
         self._carrier_incidents = IncidentLog(notify)
         self.carrier = NodeCarrier(
@@ -310,6 +320,24 @@ class OpenZmqPlanes:
         await in_thread(self._context.term)
         if self.control.relays.is_running:
             await in_thread(self.control.relays.stop)
+        self._forget_ports()
+
+    def abort(self) -> None:
+        """ZeroMQ would wait for ever for a socket that is still open, so this closes them all first."""
+        self.control.stop(goodbye=False)  # if that fails, its thread still uses the sockets
+        for each in list(self._context._sockets):  # pyzmq has no public list of them
+            if not each.closed:  # uvloop aborts the process if a descriptor is closed while it is watched
+                asyncio.get_running_loop().remove_reader(int(each.getsockopt(zmq.FD)))
+        self._opened.close()
+        self.control.relays.stop()
+
+    def _close_tls_socket(self) -> None:
+        if self._tls_socket is not None and self._tls_socket.fileno() >= 0:
+            asyncio.get_running_loop().remove_reader(self._tls_socket.fileno())
+            direct_descriptors.discard(self._tls_socket.fileno())
+            self._tls_socket.close()
+
+    def _forget_ports(self) -> None:
         listening_ports.difference_update(range(self._bound.base_port, self._bound.base_port + PORTS_PER_NODE))
         if not listening_ports:
             peer_endpoints.clear()

@@ -116,8 +116,14 @@ class ControlPlane:
             relays=self.relays,
         )
         # Starting a thread is a full memory fence, which ZeroMQ requires when a socket moves to another thread.
-        self._thread = threading.Thread(target=self.loop.run, name="zmesh-control", daemon=True)
-        self._thread.start()
+        thread = threading.Thread(target=self.loop.run, name="zmesh-control", daemon=True)
+        try:
+            self.loop.watch_sockets()  # here, so that a failure fails the start
+            thread.start()
+        except BaseException:
+            self.loop.close()
+            raise
+        self._thread = thread
 
     def stop(self, *, goodbye: bool) -> None:
         """End the thread and close its sockets. With ``goodbye``, tell the other nodes first. Blocks for a moment."""
@@ -524,14 +530,13 @@ class ControlLoop:
 
     def run(self) -> None:
         """Run the control thread until ``stop``."""
-        self._watch_sockets()
         try:
             while not self._has_ended():
                 self._standstill.begin()
                 self._guarded(self._handle_timeouts)
                 self._standstill.end(self._wait())
         finally:
-            self._close()
+            self.close()
 
     def call(self, action: Callable[[], None]) -> None:
         """Run ``action`` on the control thread. Safe from any thread."""
@@ -574,7 +579,7 @@ class ControlLoop:
         for listener in self.listeners[1:]:  # connections to the introduction port last only for one request
             listener.cut(addresses)
 
-    def _watch_sockets(self) -> None:
+    def watch_sockets(self) -> None:
         # Frames before monitors: frames that a node sent before it disconnected are read before the disconnection.
         self._reactor.watch(self.zap.socket, self.zap.handle)
         self._reactor.watch(self._bound.introduction, self.server.handle)
@@ -670,7 +675,7 @@ class ControlLoop:
             ControlLoop._process_tidy_at = now + return_freed_memory()
         self._tidy_at = ControlLoop._process_tidy_at
 
-    def _close(self) -> None:
+    def close(self) -> None:
         self.links.close_all(flush=self._says_goodbye)
         self.introductions.close()
         self.own_reach.close()

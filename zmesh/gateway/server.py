@@ -164,6 +164,7 @@ class _Server(uvicorn.Server):
         self._tasks = tasks
         self._accepting: list[asyncio.Task[None]] = []
         self._handshakes: set[asyncio.Task[None]] = set()
+        self.listening: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -181,6 +182,7 @@ class _Server(uvicorn.Server):
                 each.setblocking(False)
                 accept = partial(self._accept, each, context, connect)
                 self._accepting.append(self._tasks.keep("accepting HTTPS connections", accept))
+        self.listening.set_result(None)
 
     async def main_loop(self) -> None:
         await self._tasks.keep("the HTTP server", super().main_loop)
@@ -270,6 +272,9 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
         server = _Server(config, gateway.tasks)
         task = gateway.tasks.spawn(server.serve(listeners), "the HTTP server")
         try:
+            await asyncio.wait((task, server.listening), return_when=asyncio.FIRST_COMPLETED)
+            if task.done():  # clients would wait for ever at its open port
+                task.result()
             url = _url_of(listeners[0], "https" if settings.has_tls else "http")
             info = network.info()
             Keystore(network.config.home, info.mesh).announce_gateway(info.node_id, url)

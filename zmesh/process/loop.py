@@ -8,12 +8,14 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import ExitStack
 from types import TracebackType
 from typing import Any, ClassVar, Final, TypeVar
 
 from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.process.forks import handled_signals
+from zmesh.process.starts import is_limited, lift_limit, limit_start, starting
 from zmesh.process.threads import new_runner
 
 __all__ = ["LoopThread", "called_back", "event_loop_name", "finished", "run"]
@@ -36,6 +38,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
 
     SIGTERM, with which systemd and containers stop a program, cancels ``main`` as Ctrl-C does, so that nodes can say
     goodbye. The program then exits with code 143. If the program handles SIGTERM itself, this is left alone.
+    If a network is joining, and is still blocked 5 s after the signal, the process ends at once.
 
     If an error of zmesh ends ``main``, its traceback shows only the program's own lines.
 
@@ -45,7 +48,7 @@ def run(main: Coroutine[Any, Any, T]) -> T:
     termination = _Termination()
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         handled_signals.add(signal.SIGINT)  # asyncio will handle it
-    with new_runner(loop_factory()) as runner:
+    with ExitStack() as after_threads, new_runner(loop_factory()) as runner:
         try:
             return runner.run(termination.watch(main))
         except asyncio.CancelledError:
@@ -59,6 +62,9 @@ def run(main: Coroutine[Any, Any, T]) -> T:
             raise
         finally:
             handled_signals.clear()
+            if is_limited():  # the loop now waits for its threads, in which the start may have left a look-up
+                after_threads.callback(lift_limit)
+                after_threads.enter_context(starting())
 
 
 def own_lines(trace: TracebackType | None) -> TracebackType | None:
@@ -163,6 +169,7 @@ class _Termination:
         if is_ours and task is not None:
             handled_signals.add(signal.SIGTERM)
             loop.add_signal_handler(signal.SIGTERM, self._come, task)
+            signal.signal(signal.SIGTERM, limit_start)  # it runs even if the loop is blocked, which still hears of it
         return await main
 
     def _come(self, task: asyncio.Task[Any]) -> None:
@@ -196,6 +203,19 @@ async def finished(work: Awaitable[T]) -> T:
     except asyncio.CancelledError:
         await asyncio.wait((task,))
         raise
+
+
+async def do_all(steps: Iterable[Callable[[], object] | None], limit_s: float | None = None) -> list[Exception]:
+    """Call each step in turn, and wait for it for ``limit_s`` at most. Returns the errors, of which none stops it."""
+    failures: list[Exception] = []
+    for step in filter(None, steps):
+        try:
+            if inspect.isawaitable(result := step()):
+                async with asyncio.timeout(limit_s):
+                    await result
+        except Exception as error:  # noqa: BLE001 - for the caller
+            failures.append(error)
+    return failures
 
 
 async def called_back(ask: Callable[[Callable[[T | None, Exception | None], None]], object]) -> T:

@@ -870,6 +870,9 @@ class OpenSimulatedPlanes:
     async def close(self) -> None:
         self.is_open = False
 
+    def abort(self) -> None:
+        self.is_open = False
+
 
 class SimulatedPlanes:
     """What ``AgentNetwork(config, place.planes)`` stands on, for the program on one host. One network at a time."""
