@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from perf._servers import node_port
 from zmesh.config import PRESETS, Timings
 from zmesh.control.thread import ControlPlane
-from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord
+from zmesh.core.membership.messages import AgentRecord, MemberEventKind, NodeRecord, RelayPart
 from zmesh.incidents import Incident
 from zmesh.interfaces import ControlNotice, PeerNotice, RenumberNotice
 from zmesh.model import now_ms
@@ -158,6 +158,7 @@ class Node:
         authority: Authority | None = None,
         incarnation: int | None = None,
         machine: str = "",
+        relay_part: RelayPart = RelayPart.OFFERS,
     ) -> None:
         self.identity = identity
         self.name = identity.node_id
@@ -193,6 +194,7 @@ class Node:
             data_port=self.port + 2,
             publish_port=self.port + 3,
             agents=(AgentRecord(7, ("echo",), {"of": self.name}),),
+            relay_part=relay_part,
         )
         self._is_open = True
         self.plane.start(self.sockets, self.record)
@@ -215,6 +217,7 @@ class Node:
             self.sockets.data.close(linger=0)
             self.sockets.publish.close(linger=0)
             self.context.term()
+            self.plane.relays.stop()
 
     def dial(self, *others: Node, persistent: bool = True) -> None:
         self.plane.dial([("127.0.0.1", other.port) for other in others], persistent)

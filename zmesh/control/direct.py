@@ -84,9 +84,8 @@ class DirectChecks:
             self._close(earlier)
         check = self._checks[contact.node_id] = _Check(contact, wait_s, self._clock() + wait_s, callbacks)
         is_near = contact.machine == self._request().contact.machine
-        for host, port in addresses_of(contact):
-            if is_loopback(host) and not is_near:
-                continue
+        addresses = addresses_of(contact)
+        for host, port in [each for each in addresses if is_near or not is_loopback(each[0])] or addresses:
             if is_literal(host):
                 self._probe(check, (host, port), 0)
             else:
@@ -182,7 +181,7 @@ class DirectChecks:
     def _end(self, check: _Check, address: Address | None) -> None:
         self._close(check)
         troubles = [f"at {endpoint_of(*each)} {trouble}" for each, trouble in check.troubles.items() if trouble]
-        trouble = ", ".join(troubles[:SHOWN]) or "it announces no address for other machines"
+        trouble = ", ".join(troubles[:SHOWN]) or "it announces no address"
         for done in check.callbacks:
             done(Finding(None, trouble) if address is None else Finding(address))
 

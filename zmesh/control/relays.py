@@ -79,6 +79,7 @@ class OwnReach:
         self._numbers = itertools.count(1)
         self._questions: list[_Question] = []
         self._watched: dict[str, tuple[float, int, Contact]] = {}  # when to look whether it was heard since that time
+        self._unheard: dict[str, tuple[int, Contact]] = {}  # those of them that were not, and are no members here
         self._known_relays: set[str] = set()  # that relay for other members, and were asked or are about to be
 
     def awaited(self) -> set[str]:
@@ -146,6 +147,8 @@ class OwnReach:
             if due <= now:
                 del self._watched[node_id]
                 if self._members.heard_ms.get(node_id, 0) < since_ms:
+                    if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
+                        self._unheard[node_id] = since_ms, contact
                     self._do(self._choice.doubt(now, contact))
         for question in self._questions[:]:
             if not question.dial and now - question.since < UNCONNECTED_S * self._settings.slowness:
@@ -160,6 +163,12 @@ class OwnReach:
             if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
                 self._do(self._choice.doubt(now, contact))
         members = machine.view.members
+        for node_id, (since_ms, contact) in list(self._unheard.items()):
+            is_heard = self._members.heard_ms.get(node_id, 0) >= since_ms
+            if is_heard or node_id in members or node_id not in self._members.strangers:
+                del self._unheard[node_id]
+            elif self._links.connected_route(node_id) is not None or self._choice.is_active:
+                self._do(self._choice.doubt(now, contact))
         if self._choice.is_active:
             self._do(self._choice.review(now, members if len(members) > 1 else (), self._candidates()))
         for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
@@ -232,6 +241,8 @@ class OwnReach:
                     self._members.reconnect(is_hidden=self._choice.is_active)
                 case Announce(via):
                     self._announce(via)
+                    for _, stranger in list(self._unheard.values()):  # no view brings them the new contact
+                        self._introductions.introduce(stranger)
                 case Unreached():
                     self._report(effect)
 

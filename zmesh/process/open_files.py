@@ -21,3 +21,12 @@ def raise_file_limit() -> None:
         if 0 <= soft < wanted:
             with suppress(ValueError, OSError):  # a sandbox may forbid it
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def file_limit() -> int:
+    """How many files and connections this process may have open."""
+    if resource is not None:
+        soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        if soft >= 0:
+            return soft
+    return UNLIMITED_FILES

@@ -8,7 +8,6 @@ import itertools
 import os
 import random
 import re
-import resource
 import socket
 import struct
 from collections import Counter
@@ -23,6 +22,7 @@ from zmesh.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
 from zmesh.interfaces import DIRECT, FrameReceiver, PeerAddress, SharedPlaneState, SubscriberReceiver, Way
 from zmesh.process.forks import listening_ports, peer_endpoints
+from zmesh.process.open_files import file_limit
 from zmesh.security import Identity
 from zmesh.wire.control import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 from zmesh.wire.limits import MAX_PART_BYTES
@@ -61,7 +61,7 @@ class NoMoreFiles(OSError):
     """This process has reached its limit of open files, of which each socket is one. Later attempts may succeed."""
 
     def __init__(self) -> None:
-        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        limit = file_limit()
         super().__init__(
             f"this process may have no more than {limit} files and connections open: close some, or start it with a "
             "higher limit (`ulimit -n`)"

@@ -22,8 +22,16 @@ CLOSING_REVIEWS: Final = 2  # the same after one end has closed
 ACCEPT_PAUSE_S: Final = 0.2  # after a failure, as when there are no free descriptors
 
 
-def own(connection: socket.socket) -> socket.socket:
-    """Prepare a TCP socket. It must end by ``release``."""
+class _Owned(socket.socket):
+    """A task that is cancelled before its first step cannot release its socket."""
+
+    def __del__(self) -> None:
+        release(self)
+
+
+def own(plain: socket.socket) -> socket.socket:
+    """Take over a TCP socket. It should end by ``release``."""
+    connection = _Owned(plain.family, plain.type, plain.proto, plain.detach())
     connection.setblocking(False)
     send_at_once(connection)
     keep_alive(connection, *BEHIND_NAT_KEEPALIVE)

@@ -22,9 +22,10 @@ from zmesh.core.membership.messages import Contact, Via
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import DIRECT, ControlAddress, Way, endpoint_of
 from zmesh.process.loop import loop_factory
+from zmesh.process.open_files import file_limit
 from zmesh.process.tasks import Tasks
 from zmesh.transport.relay.client import Line, ask_relay
-from zmesh.transport.relay.pipes import Pipes, dial, release, released_on_failure
+from zmesh.transport.relay.pipes import Pipes, dial, own, release, released_on_failure
 from zmesh.transport.relay.server import RelayLimits, RelayServer
 from zmesh.transport.relay.stand_ins import LOOPBACK, Called, StandIns
 from zmesh.transport.tls import listen_beside
@@ -32,6 +33,7 @@ from zmesh.transport.zeromq import BLOCK_STEP, CurveKeys
 from zmesh.wire.relay import RelayRequest, Wish, name_hash
 
 _THROUGH: Final = " through "
+FILES_FOR_PIPE: Final = 4  # it has two, and the node keeps half of all for itself
 LAST_FRAMES_S: Final = 0.3
 STOP_S: Final = 5.0
 
@@ -109,7 +111,8 @@ class RelayThread:
             listener = listen_beside(self._ports.host, first, BLOCK_STEP - 1)
             if listener is not None:
                 self._offset = listener.getsockname()[1] - first
-                self._soon(lambda: self._tasks.spawn(self._server.serve(listener), "relay"))
+                owned = own(listener)
+                self._soon(lambda: self._tasks.spawn(self._server.serve(owned), "relay"))
         return self._offset
 
     def hold(self, relay: str, offset: int, incarnation: int) -> None:
@@ -160,9 +163,8 @@ class RelayThread:
         if self._loop is None:
             loop = (loop_factory() or asyncio.new_event_loop)()
             self._stopped, self._pipes = loop.create_future(), Pipes(loop)
-            self._server = RelayServer(
-                self._keys, self._name_of, self._pipes, self._tasks, self.incidents, self._limits
-            )
+            limits = replace(self._limits, pipes=min(self._limits.pipes, file_limit() // FILES_FOR_PIPE))
+            self._server = RelayServer(self._keys, self._name_of, self._pipes, self._tasks, self.incidents, limits)
             self._stand_ins = StandIns(self._call, self._pipes, self._tasks)
             self._thread = threading.Thread(target=self._run, args=(loop,), name="zmesh-relay", daemon=True)
             self._thread.start()

@@ -1,0 +1,113 @@
+"""Control planes of which some announce an address at which they do not listen, as a node behind a NAT does."""
+
+from __future__ import annotations
+
+import queue
+import socket
+from contextlib import ExitStack
+
+import pytest
+from msgspec.structs import replace
+
+from tests.control.mesh import Mesh, Node, wait_for, wait_until_all_see_all, wait_until_heard
+from zmesh.core.membership.messages import NodeRecord, RelayPart, Via, addresses_of, contact_of, relays_of
+from zmesh.transport.relay.pipes import Pipe
+
+NOWHERE = ("127.0.0.2",)
+
+
+@pytest.fixture
+def start(tmp_path):
+    mesh = Mesh(tmp_path, "relays")
+    with ExitStack() as stack:
+        yield lambda name, **options: stack.enter_context(Node(mesh.identity(name), **{"machine": name} | options))
+
+
+def relays(node):
+    return [via.relay for via in node.plane.loop.members.record.via]
+
+
+def problems(node):
+    return {each.kind: each.reason for each in node.plane.problems()}
+
+
+def dial_back(node, other):
+    answers = queue.SimpleQueue()
+    node.plane.ask_to_dial(other.name, answers.put)
+    return answers.get(timeout=60)
+
+
+def test_a_contact_carries_relays_and_addresses_as_names_that_no_name_server_is_asked_for():
+    hosts, via = tuple(f"10.0.0.{n}" for n in range(16)), (Via("desk/a..b", 8, 3), Via("server", 7, 4))
+    record = NodeRecord("laptop", 1, 1, b"", "m", hosts, 7650, 7651, 7652, 7653, via=via)
+    assert len(contact_of(record).hosts) == 16
+    assert relays_of(contact_of(record)) == list(via)
+    contact = contact_of(replace(record, hosts=hosts[:1], more_addresses=(("fd00::1", 17650),)))
+    assert addresses_of(contact) == [(hosts[0], 7650), ("fd00::1", 17650)]
+    for host in contact.hosts[1:]:
+        with pytest.raises(UnicodeError):
+            host.encode("idna")  # as ``getaddrinfo`` does first
+
+
+def test_nodes_that_can_dial_each_other_start_no_relay(start):
+    one, other = start("one"), start("other")
+    other.dial(one)
+    wait_until_all_see_all(one, other)
+    assert dial_back(other, one).trouble == ""
+    assert not one.plane.relays.is_running
+    assert not other.plane.relays.is_running
+
+
+def test_two_hidden_nodes_meet_through_a_relay_that_sees_no_plain_text(start, monkeypatch):
+    seen, send = bytearray(), Pipe._send
+    monkeypatch.setattr(Pipe, "_send", lambda pipe, sink, data: seen.extend(data) or send(pipe, sink, data))
+    server, left, right = start("server"), start("left-laptop", hosts=NOWHERE), start("right-laptop", hosts=NOWHERE)
+    left.dial(server)
+    right.dial(server)
+    wait_until_all_see_all(server, left, right)
+    wait_for(lambda: left.last(right.name).way.relay == right.last(left.name).way.relay == "server", "both are relayed")
+    wait_until_heard(left, right)
+    assert relays(left) == relays(right) == ["server"]
+    assert not relays(server)
+    assert b"CURVE" in seen
+    assert b"-laptop" not in seen
+
+
+def test_two_hidden_nodes_that_have_a_view_of_their_own_join_a_server(start):
+    server, one, other = (
+        start("server"),
+        *(start(name, hosts=(*NOWHERE, "127.0.0.3"), machine="m") for name in ("one", "other")),
+    )
+    other.dial(one)
+    wait_until_all_see_all(one, other)
+    one.dial(server)
+    wait_until_all_see_all(server, one, other)
+    wait_for(lambda: relays(one) == relays(other) == ["server"], "both have the relay")
+    assert not one.last("other").way.relay
+
+
+def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(start):
+    server, laptop = start("server"), start("laptop", hosts=NOWHERE)
+    start("twin", host=NOWHERE[0], hosts=NOWHERE, port=laptop.port)
+    laptop.dial(server)
+    wait_until_all_see_all(server, laptop)
+    assert "another node has that address" in dial_back(laptop, server).trouble
+    wait_until_heard(laptop, server)
+
+
+@pytest.mark.slow
+def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
+    server, laptop = start("server", relay_part=RelayPart.DECLINES), start("laptop", hosts=NOWHERE)
+    laptop.dial(server)
+    wait_for(lambda: "not_dialled" in problems(laptop) and "one_sided" in problems(server), "both have a problem")
+    assert "--no-relay" in problems(laptop)["not_dialled"]
+    answers = queue.SimpleQueue()
+    asking = replace(laptop.plane.loop.introductions.request(), asking=2)
+    server.plane.call(lambda loop: loop._peer_reach.answer(asking, answers.put))
+    assert answers.get(timeout=60).offset == 0
+    socket.create_server(("127.0.0.1", server.port + 8)).close()
+
+    start("helper").dial(server)
+    wait_for(lambda: relays(laptop) == ["helper"], "the laptop uses the member that the server has named")
+    wait_until_all_see_all(server, laptop)
+    wait_for(lambda: not problems(laptop) and not problems(server), "the problems have ended")
