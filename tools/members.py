@@ -29,6 +29,8 @@ from zmesh.tools.output import (
     MINORITY,
     cut_line,
     node_address,
+    node_way,
+    relays_text,
 )
 
 if TYPE_CHECKING:
@@ -69,9 +71,16 @@ def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:
     return [
         node.node_id,
         node.status.value if node.is_self else standing,
-        "this node" if node.is_self else node_address(node) + CONNECTIONS[node.connection],
+        _way(node),
         ", ".join(map(str, node.agents)) or "no agents",
     ]
+
+
+def _way(node: NodeInfo) -> str:
+    if node.relay:
+        return node_way(node) + CONNECTIONS[node.connection]
+    direct = "this node" if node.is_self else node_address(node) + CONNECTIONS[node.connection]
+    return f"{direct}; relayed by {relays_text(node)}" if node.relays else direct
 
 
 @network_command(

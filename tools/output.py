@@ -57,7 +57,18 @@ def node_address(node: NodeInfo) -> str:
     return f"tcp://[{node.address}]:{node.port}" if ":" in node.address else f"tcp://{node.address}:{node.port}"
 
 
+def node_way(node: NodeInfo) -> str:
+    """How a node is reached. The address of a relayed one means nothing here."""
+    return f"through {node.relay}" if node.relay else f"at {node_address(node)}"
+
+
+def relays_text(node: NodeInfo) -> str:
+    return " or ".join(node.relays)
+
+
 # -- events in the mesh ------------------------------------------------------------------------------------------------
+
+RELAYS = "relays"  # the event for a node that begins or ceases to need them
 
 
 class RegistryReports:
@@ -70,9 +81,9 @@ class RegistryReports:
         self._agents: dict[tuple[str, int], AgentNode] = {}
 
     def report(self, event: RegistryEvent) -> Report | None:
-        """The report of an event; None for events of this node, which the banner describes."""
+        """The report of an event; None for events of this node, which the banner describes, but for its relays."""
         node, agent = event.node, event.agent
-        lines = self._lines(event)
+        lines, before = self._lines(event), self._nodes.get(node.node_id)
         self._nodes[node.node_id] = node
         if event.kind is zmesh.RegistryEventKind.NODE_FORGOTTEN:
             del self._nodes[node.node_id]
@@ -80,7 +91,10 @@ class RegistryReports:
             self._agents.pop((node.node_id, agent.agent_id), None)
         elif agent is not None:
             self._agents[node.node_id, agent.agent_id] = agent
-        return None if node.is_self else Report(event.kind.name.lower(), lines, _registry_fields(event), timed=True)
+        if not node.is_self:
+            return Report(event.kind.name.lower(), lines, _registry_fields(event), timed=True)
+        is_news = bool(node.relays) != bool(before and before.relays) and not node.is_client
+        return _relays_report(node) if is_news else None
 
     def _lines(self, event: RegistryEvent) -> list[str]:
         node, agent = event.node, event.agent
@@ -97,9 +111,15 @@ class RegistryReports:
         sign, phrase = _NODE_PHRASES[event.kind.name]
         if event.kind is zmesh.RegistryEventKind.NODE_JOINED and node.node_id in self._known:
             self._known.discard(node.node_id)
-            phrase = "is there, at {address}"
+            phrase = "is there, {way}"
         is_out = ", in maintenance" if node.status is NodeStatus.MAINTENANCE else ""
-        return [f"{sign} {what} {phrase.format(address=node_address(node))}{is_out}{because}"]
+        return [f"{sign} {what} {phrase.format(way=node_way(node))}{is_out}{because}"]
+
+
+def _relays_report(own: NodeInfo) -> Report:
+    relayed = f"+ this node is reached through {relays_text(own)}, since not all members can dial it"
+    line = relayed if own.relays else "+ this node needs no relay any more"
+    return Report(RELAYS, [line], {"relays": list(own.relays)}, timed=True)
 
 
 def _registry_fields(event: RegistryEvent) -> dict[str, object]:
@@ -182,8 +202,8 @@ def _changes(before: NodeInfo, now: NodeInfo) -> Iterator[tuple[str, str]]:
     if now.status is not before.status and NodeStatus.MAINTENANCE in (now.status, before.status):
         is_out = now.status is NodeStatus.MAINTENANCE
         yield ("?", "is in maintenance") if is_out else ("+", "is out of maintenance")
-    if (now.address, now.port) != (before.address, before.port):
-        yield "+", f"is at {node_address(now)} now"
+    if node_way(now) != node_way(before):
+        yield "+", f"is {'reached ' if now.relay else ''}{node_way(now)} now"
 
 
 def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode | None) -> tuple[str, str]:
@@ -197,12 +217,12 @@ def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode |
 
 
 _NODE_PHRASES = {
-    "NODE_JOINED": ("+", "joined, at {address}"),
+    "NODE_JOINED": ("+", "joined, {way}"),
     "NODE_SUSPECTED": ("?", "is silent"),
     "NODE_RECOVERED": ("+", "is back"),
     "NODE_DIED": ("-", "is dead"),
     "NODE_LEFT": ("-", "left"),
-    "NODE_RESTARTED": ("+", "restarted, at {address}"),
+    "NODE_RESTARTED": ("+", "restarted, {way}"),
 }
 
 

@@ -176,6 +176,29 @@ def test_the_nodes_own_events_are_left_to_its_banner() -> None:
     assert registry_report(own) is None
 
 
+def relayed(*relays: str, relay: str = "", **states: object) -> RegistryEvent:
+    info = msgspec.structs.replace(node(**states), relays=relays, relay=relay)
+    return RegistryEvent(kind=RegistryEventKind.NODE_CHANGED, node=info)
+
+
+def test_a_relayed_node_is_shown_with_its_relay_in_place_of_its_address() -> None:
+    joined = msgspec.structs.replace(relayed("hub", relay="hub"), kind=RegistryEventKind.NODE_JOINED)
+    moved = relayed("hub", relay="hub", address="192.168.1.9")
+    assert lines_of(joined, moved, relayed("nas", relay="nas"), relayed("nas")) == [
+        "+ node lab2 joined, through hub",
+        "+ node lab2 is reached through nas now",
+        "+ node lab2 is at tcp://10.0.0.6:7650 now",
+    ]
+    assert node_row(joined.node)[2] == "through hub"
+    assert node_row(relayed("hub", "nas").node)[2] == "tcp://10.0.0.6:7650; relayed by hub or nas"
+
+
+def test_a_node_says_once_that_it_is_relayed_and_once_that_this_has_ended() -> None:
+    reports, steps = RegistryReports(), [(), ("hub",), ("hub", "nas"), (), ()]
+    told = filter(None, (reports.report(relayed(*relays, is_self=True)) for relays in steps))
+    assert [(report.event, report.fields["relays"]) for report in told] == [("relays", ["hub"]), ("relays", [])]
+
+
 def test_an_ipv6_address_is_bracketed() -> None:
     assert node_row(node(address="fd00::2"))[2] == "tcp://[fd00::2]:7650"
 

@@ -283,7 +283,10 @@ def _ending(home: Path, mesh: str, now: int) -> dict[str, int]:
 
 def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     """The number of nodes and agents in each state, as this node sees them."""
-    nodes = Counter(each.status for each in network.registry.nodes() if not (each.is_client or each.has_left))
+    listed = network.registry.nodes()
+    guests = sum(network.node_id in each.relays for each in listed if each.status is not NodeStatus.DISCONNECTED)
+    yield _gauge("zmesh_relay_guests", "Nodes that cannot be dialled, and for which this one relays.", guests, node)
+    nodes = Counter(each.status for each in listed if not (each.is_client or each.has_left))
     agents = Counter(each.status for each in network.registry.agents())
     for name, found in (("nodes", nodes), ("agents", agents)):
         family = GaugeMetricFamily(f"zmesh_{name}", f"{name.title()} of the mesh, by state.", labels=[*node, "status"])

@@ -398,6 +398,7 @@ class NodeRow(Struct, omit_defaults=True):
     status: str
     address: str = ""
     zone: str = ""
+    relays: tuple[str, ...] = ()
 
 
 class ChangeOp(_Op):
@@ -415,7 +416,7 @@ def agent_row(agent: AgentNode) -> AgentRow:
 
 
 def node_row(node: NodeInfo) -> NodeRow:
-    return NodeRow(node.node_id, node.status.value, node.address, node.zone)
+    return NodeRow(node.node_id, node.status.value, node.address, node.zone, node.relays)
 
 
 # -- encodings ---------------------------------------------------------------------------------------------------------

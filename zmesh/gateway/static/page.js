@@ -294,9 +294,9 @@ const MOST_DRAWN = 100; // nodes
 const MOST_FLOWS = 20; // moving lines
 const SIGNS = { inactive: "?", disconnected: "×", maintenance: "–", left: "", troubled: "!" };
 let chosen = "";
-const drawn = { nodes: new Map(), ways: new Map() };
+const drawn = { nodes: new Map(), ways: new Map(), relays: new Map() };
 
-const layers = ["ways", "flows", "nodes"].map((name) => element("svg:g", { id: `map-${name}` }));
+const layers = ["ways", "relays", "nodes"].map((name) => element("svg:g", { id: `map-${name}` }));
 $("map").append(...layers);
 
 /** Few nodes stand on an ellipse, many in rows; those of a zone side by side. */
@@ -350,8 +350,28 @@ function drawMap({ nodes, agents, traffic }) {
       ),
   );
   drawWays(traffic, at, { x: width / 2, y: height / 2 });
+  drawRelays(shown, at);
   const left = nodes.length - shown.length;
-  write($("map-note"), left ? `${plural(left, "more node")} in the list below.` : "");
+  const notes = [
+    left && `${plural(left, "more node")} in the list below.`,
+    drawn.relays.size && "A dashed line joins a node that cannot be dialled with the member that relays for it.",
+  ];
+  write($("map-note"), notes.filter(Boolean).join(" "));
+}
+
+function drawRelays(nodes, at) {
+  const lines = nodes
+    .filter(({ info }) => info.status !== "disconnected")
+    .flatMap(({ info }) => info.relays.map((relay) => [info.node_id, relay]))
+    .filter(([guest, relay]) => at.has(relay) && (!at.get(guest).inRows || guest === chosen || relay === chosen));
+  keep(
+    drawn.relays,
+    layers[1],
+    lines,
+    (line) => line.join("\n"),
+    () => element("svg:path", { class: "relay" }),
+    (path, line) => set(path, { d: `M${line.map((name) => `${at.get(name).x} ${at.get(name).y}`).join("L")}` }),
+  );
 }
 
 /** Make what is new, update what is there, and remove what is gone. */
@@ -472,20 +492,29 @@ new ResizeObserver(() => view && drawMap(view)).observe($("map"));
 
 const CONNECTIONS = { unix: "by Unix socket", tls: "by TLS", tcp: "by TCP" };
 
+/** The way of the node that serves this page, or else that of the nodes that cannot dial this one. */
+const reachOf = ({ relay, relays }) => (relays.length ? `through ${relay || relays.join(" or ")}` : "directly");
+
 function showDetail({ nodes, agents, traffic }) {
   const node = nodes.find(({ info }) => info.node_id === chosen);
   if (!node) return;
   const { info, rates } = node;
   const sum = (side) => traffic.filter((way) => way[side] === chosen).reduce((total, way) => total + way[2], 0);
   const names = agents.filter((agent) => agent.info.node_id === chosen).map((agent) => nameOf(agent.info));
+  const guests = nodes
+    .filter(({ info }) => info.status !== "disconnected" && info.relays.includes(chosen))
+    .map(({ info }) => info.node_id);
+  const some = (all) =>
+    all.length > 6 ? `${all.slice(0, 6).join(", ")} and ${all.length - 6} more` : all.join(", ") || "none";
   const facts = {
     State: WORDS[healthOf(node)],
-    Agents:
-      names.length > 6 ? `${names.slice(0, 6).join(", ")} and ${names.length - 6} more` : names.join(", ") || "none",
+    Agents: some(names),
     Address: info.is_self
       ? "serves this page"
       : [info.address && `${info.address}:${info.port}`, CONNECTIONS[info.connection]].filter(Boolean).join(", ") ||
         "not known",
+    Reached: reachOf(info),
+    "Relays for": some(guests),
     Zone: info.zone || "–",
     Started: moment(info.incarnation),
     "To others": `${amount(sum(0))}/s`,
@@ -539,6 +568,7 @@ const NODE_COLUMNS = [
   ),
   badge((node) => [healthOf(node), WORDS[healthOf(node)]]),
   text(({ info }) => info.zone || "–"),
+  text(({ info }) => reachOf(info)),
   text(({ rates }) => known(rates?.handled)),
   spark,
   text(({ rates }) => known(rates?.waiting)),

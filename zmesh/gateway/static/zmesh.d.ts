@@ -61,6 +61,8 @@ export interface NodeRow {
   status: "active" | "inactive" | "disconnected" | "maintenance";
   address?: string;
   zone?: string;
+  /** The members that forward to it, because some nodes cannot dial it. */
+  relays?: string[];
 }
 
 export interface AgentRow {
