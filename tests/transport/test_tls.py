@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Self
 
 import pytest
@@ -24,6 +25,7 @@ from tests.security.diallers import CarelessDialler
 from tests.transport.ends import MOMENT_S, PATIENCE_S, End, turns, until
 from tests.transport.ends import ends as all_ends
 from zmesh.control.admission import HOLD_S
+from zmesh.incidents import IncidentLog
 from zmesh.process.forks import direct_descriptors
 from zmesh.security import Identity
 from zmesh.security.proofs import PROOF_BYTES, ListenerProof, hello_bytes
@@ -351,6 +353,19 @@ async def test_a_closed_node_ends_the_handshakes_that_go_on(tmp_path: Path) -> N
             b.close()
             await turns()
             assert direct_descriptors == before
+
+
+@in_loop
+async def test_a_handshake_that_is_ended_before_it_began_closes_its_socket() -> None:
+    loop = asyncio.get_running_loop()
+    connections = SimpleNamespace(loop=loop, incidents=IncidentLog(lambda _: None))
+    listener = tls.TlsListener(connections, (b"", b""), socket.socket())
+    accepted, other = socket.socketpair()
+    with accepted, other:
+        listener._greet_soon(accepted, "127.0.0.1")
+        listener.close()
+        await turns()
+        assert accepted.fileno() == -1
 
 
 @in_loop

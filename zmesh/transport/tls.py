@@ -567,9 +567,11 @@ class TlsListener:
         self._greeted_from[machine] += 1
         task = self._tasks.spawn(self._greet(connection, address, is_relayed), "tls handshake")
         self._greeting[task] = None
-        task.add_done_callback(partial(self._greeted, machine))
+        task.add_done_callback(partial(self._greeted, machine, connection))
 
-    def _greeted(self, machine: str, task: asyncio.Task[None]) -> None:
+    def _greeted(self, machine: str, connection: socket.socket, task: asyncio.Task[None]) -> None:
+        if task.cancelled():  # perhaps before its first step
+            _drop(connection)
         del self._greeting[task]
         self._greeted_from[machine] -= 1
         if not self._greeted_from[machine]:
