@@ -846,7 +846,9 @@ def _try_bind(sockets: BoundSockets, host: str) -> int | None:
 
 def _explained(error: zmq.ZMQError, host: str, port: int) -> ConfigurationError:
     if error.errno in (errno.EADDRNOTAVAIL, errno.ENODEV):
-        return ConfigurationError(f"cannot listen on {host}: this machine has no such address (see `ip address`)")
+        return ConfigurationError(
+            f"cannot listen on {host}: this machine has no such address (see `ip address`, or `ifconfig` on a Mac)"
+        )
     if error.errno == errno.EACCES:
         return ConfigurationError(f"cannot listen on port {port}: ports below 1024 need root; choose one above")
     return ConfigurationError(f"cannot listen on {endpoint(host, port)}: {error.strerror}")
