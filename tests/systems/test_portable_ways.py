@@ -29,8 +29,8 @@ from zmesh.transport.tls import ListenerContext
 def library(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, object]:
     """A system without Linux's names and ``/proc``. The result is its C library, which is empty."""
     functions: dict[str, object] = {}
-    monkeypatch.setattr(system, "_c_function", functions.get)
-    monkeypatch.setattr(system, "_PROC", tmp_path / "no proc")
+    monkeypatch.setattr(system, "c_function", functions.get)
+    monkeypatch.setattr(system, "PROC", tmp_path / "no proc")
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     for module, name in ((socket, "SO_PEERCRED"), (select, "epoll"), (os, "O_PATH")):
         monkeypatch.delattr(module, name)

@@ -362,8 +362,8 @@ async def test_a_handshake_that_is_ended_before_it_began_closes_its_socket() -> 
     listener = tls.TlsListener(connections, (b"", b""), socket.socket())
     accepted, other = socket.socketpair()
     with accepted, other:
-        listener._greet_soon(accepted, "127.0.0.1")
-        listener.close()
+        listener.adopt(accepted, "127.0.0.1")
+        loop.call_soon(listener.close)
         await turns()
         assert accepted.fileno() == -1
 

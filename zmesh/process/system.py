@@ -25,12 +25,12 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
-_PROC: Final = Path("/proc")
+PROC: Final = Path("/proc")
 _IMPORTED_IN: Final = os.getpid()
 
 
 @cache
-def _c_function(name: str) -> Any:
+def c_function(name: str) -> Any:
     """A function of the C library, or None if it has none of this name."""
     try:
         import ctypes  # slow to import, and some builds of Python lack it
@@ -199,7 +199,7 @@ class PeerProcess(NamedTuple):
         if hasattr(socket, "SO_PEERCRED"):
             pid, uid, _ = _UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
             return cls(pid, uid)
-        if (ask := _c_function("getpeereid")) is None:
+        if (ask := c_function("getpeereid")) is None:
             return cls(0, os.geteuid())
         import ctypes
 
@@ -223,16 +223,16 @@ def socket_path(path: Path) -> Iterator[str]:
 
     If the system does not say who is at the other end, the directory must keep other users out.
     """
-    if not hasattr(socket, "SO_PEERCRED") and _c_function("getpeereid") is None:
+    if not hasattr(socket, "SO_PEERCRED") and c_function("getpeereid") is None:
         status = path.parent.stat()
         if status.st_uid != os.geteuid() or stat.S_IMODE(status.st_mode) & 0o077:
             raise PermissionError(errno.EACCES, "its directory is not for this user alone", str(path))
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
-    elif hasattr(os, "O_PATH") and (_PROC / "self/fd").is_dir():
+    elif hasattr(os, "O_PATH") and (PROC / "self/fd").is_dir():
         directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            yield f"{_PROC}/self/fd/{directory}/{path.name}"
+            yield f"{PROC}/self/fd/{directory}/{path.name}"
         finally:
             os.close(directory)
     else:
@@ -288,7 +288,7 @@ def open_memory_file() -> int:
 
     Raises ``OSError``, also if the system has no such files.
     """
-    if (create := _c_function("memfd_create")) is None:
+    if (create := c_function("memfd_create")) is None:
         raise OSError(errno.ENOSYS, "the C library has no memfd_create")
     descriptor = int(create(b"zmesh", _MFD_CLOEXEC | _MFD_ALLOW_SEALING))
     if descriptor < 0:
@@ -316,14 +316,14 @@ def cannot_shrink(descriptor: int) -> bool:
 def path_of_bytes(data: bytes) -> Iterator[str]:
     """A path at which this process can read the data. It may lead to the disk, so encrypt secrets first."""
     descriptor = -1
-    if (_PROC / "self/fd").is_dir():
+    if (PROC / "self/fd").is_dir():
         with suppress(OSError):
             descriptor = open_memory_file()
     if descriptor >= 0:
         with open(descriptor, "wb") as memory:
             memory.write(data)
             memory.flush()
-            yield f"{_PROC}/self/fd/{descriptor}"
+            yield f"{PROC}/self/fd/{descriptor}"
     else:
         import tempfile
 
@@ -335,7 +335,7 @@ def path_of_bytes(data: bytes) -> Iterator[str]:
 
 def trim_heap() -> None:
     """Return the free pages of the heap to the system. Only glibc needs to be asked."""
-    if (trim := _c_function("malloc_trim")) is not None:
+    if (trim := c_function("malloc_trim")) is not None:
         trim(0)
 
 
@@ -400,11 +400,9 @@ class _ProcessState(NamedTuple):
 
 def _state_of(pid: int) -> _ProcessState | None:
     with suppress(OSError, ValueError, IndexError):
-        fields = (
-            (_PROC / ("self" if pid == os.getpid() else str(pid)) / "stat").read_bytes().rpartition(b")")[2].split()
-        )
+        fields = (PROC / ("self" if pid == os.getpid() else str(pid)) / "stat").read_bytes().rpartition(b")")[2].split()
         return _ProcessState(fields[0] == b"T", bool(int(fields[6]) & _FORKED_FLAG))
-    if (ask := _c_function("proc_pidinfo")) is None:
+    if (ask := c_function("proc_pidinfo")) is None:
         return None
     import ctypes
 
@@ -429,7 +427,7 @@ def is_process_stopped(pid: int) -> bool:
 
 def open_descriptors() -> list[int]:
     """The open descriptors of this process. Some may be closed again, such as the one that has listed them."""
-    for directory in (_PROC / "self/fd", "/dev/fd"):
+    for directory in (PROC / "self/fd", "/dev/fd"):
         with suppress(OSError):
             return [int(name) for name in os.listdir(directory)]
     found = []
@@ -443,7 +441,7 @@ def open_descriptors() -> list[int]:
 def is_output_of_container(status: os.stat_result) -> bool:
     """Whether this file is the standard output of a container's first process."""
     try:
-        return os.path.samestat(status, (_PROC / "1/fd/1").stat())
+        return os.path.samestat(status, (PROC / "1/fd/1").stat())
     except OSError:
         return False
 
@@ -463,10 +461,10 @@ _UUID_BYTES: Final = 37
 def boot_identity() -> bytes:
     """Equal for processes that share a loopback interface, until the next boot. Empty if the system has nothing."""
     with suppress(OSError):
-        namespace = (_PROC / "self/ns/net").stat()
-        boot = (_PROC / "sys/kernel/random/boot_id").read_bytes().strip()
+        namespace = (PROC / "self/ns/net").stat()
+        boot = (PROC / "sys/kernel/random/boot_id").read_bytes().strip()
         return b"%s %d %d" % (boot, namespace.st_dev, namespace.st_ino)
-    if (ask := _c_function("sysctlbyname")) is None:
+    if (ask := c_function("sysctlbyname")) is None:
         return b""
     import ctypes
 
