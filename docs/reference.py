@@ -40,7 +40,7 @@ LAZY: Final = ("zmesh", "zmesh.security")  # their names are in a module ``api``
 TOPICS: Final[Mapping[str, Mapping[str, str]]] = {
     "zmesh": {
         "A node of the mesh": "AgentNetwork NetworkConfig Timings run event_loop_name NetworkInfo Statistics "
-        "Durations NodeActivity Unfinished AuthorityMember NearbyMesh JoinRequest Incident IncidentKind",
+        "Durations NodeActivity Unfinished AuthorityMember DialCheck NearbyMesh JoinRequest Incident IncidentKind",
         "Functions": "FunctionInfo pack unpack",
         "Jobs": "Job JobStatus JobState JobStep Jobs JobCounts",
         "Functions without asyncio": "connect BlockingClient BlockingRemote BlockingRemoteStream BlockingNamedRemote "

@@ -228,6 +228,8 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
     try:
         if not await _has_met_somebody(network, timeout_s):
             for refusal in refusals:
+                if refusal.kind == zmesh.IncidentKind.NOT_DIALLED:
+                    raise NobodyThere(refusal.reason)
                 if refusal.kind != zmesh.IncidentKind.REFUSED_CERTIFICATE:
                     raise Refused(refusal.reason)
             raise NobodyThere(
@@ -246,7 +248,7 @@ async def _watch_refusals(network: AgentNetwork, refusals: list[Incident]) -> No
     """Collect the incidents that explain why no node was found, such as a wrong clock."""
     kinds = zmesh.IncidentKind
     async for incident in network.incidents():
-        if incident.kind in (kinds.REFUSED_BY_PEER, kinds.REFUSED_CERTIFICATE, kinds.FOREIGN_MESH):
+        if incident.kind in (kinds.REFUSED_BY_PEER, kinds.REFUSED_CERTIFICATE, kinds.FOREIGN_MESH, kinds.NOT_DIALLED):
             refusals.append(incident)
 
 

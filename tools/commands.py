@@ -107,7 +107,11 @@ class CommandContext:
                 self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
                 await self._until_there(to)
                 return
-        raise UnknownAgent(f"no agent has {what}{self._meant(to)} ('zmesh agents' lists them)")
+        raise UnknownAgent(f"no agent has {what}{self._meant(to)} ('zmesh agents' lists them){self.why_missing()}")
+
+    def why_missing(self) -> str:
+        """The end of an error about an unknown agent, if a peer has no way to this node."""
+        return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind == "not_dialled"][:1])
 
     async def _until_there(self, to: int | Capability) -> None:
         async for _ in self.network.registry.watch():  # yields the existing agents first

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import resource
 import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
@@ -14,17 +16,17 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh.config import PORTS_PER_NODE, parse_peer_address
-from zmesh.errors import JournalError, NetworkError, UsageError
+from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
 from zmesh.model import NodeStatus
 from zmesh.process.system import open_descriptors
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.console import Report
 from zmesh.tools.door_socket import silent_node
 from zmesh.tools.options import Argument, ClientChoice, Reports, keystore_of, network_command
-from zmesh.tools.output import clock_time, node_address
+from zmesh.tools.output import clock_time, node_address, node_way
 
 if TYPE_CHECKING:
-    from zmesh import AgentNetwork, Incident, NodeActivity, NodeInfo
+    from zmesh import AgentNetwork, DialCheck, Incident, NetworkInfo, NodeActivity, NodeInfo
 
 CONNECT_S: Final = 3.0
 ANSWER_S: Final = 5.0
@@ -77,13 +79,31 @@ def without_node(choice: ClientChoice, addresses: Sequence[str]) -> Iterator[Rep
     advice = "start 'zmesh-node', and ask again: a running node knows why it is alone"
     findings = [Finding(False, "no node of the mesh runs on this machine", advice)]
     findings += [*local_findings(str(config.home.parent)), *asyncio.run(ports_of(addresses))]
+    if keystore.exists() and (config.bootstrap or keystore.remembered()):
+        findings += zmesh.run(_as_visitor(choice))
     return _judged(findings)
+
+
+async def _as_visitor(choice: ClientChoice) -> list[Finding]:
+    """Join for a moment, to see whether a node of this machine could take part."""
+    network, quiet = zmesh.AgentNetwork(choice.network_config()), logging.NullHandler()
+    logging.getLogger("zmesh").addHandler(quiet)  # else Python prints the incidents, which become findings
+    try:
+        await network.join_network()
+        with suppress(RequestTimeout):
+            await network.registry.wait_for_others(choice.timeout)
+        return [*await dialling(network), *(incident_finding(each) for each in _without_way(network))]
+    except NetworkError as error:
+        return [Finding(False, f"this machine cannot join its mesh: {error}")]
+    finally:
+        await network.leave_network()
+        logging.getLogger("zmesh").removeHandler(quiet)
 
 
 def _judged(findings: Sequence[Finding]) -> Iterator[Report]:
     """Yield all reports, then raise ``FaultsFound`` if there are any faults."""
     yield from (finding.report() for finding in findings)
-    if faults := sum(not finding.is_well for finding in findings):
+    if faults := sum(finding.is_well is False for finding in findings):
         raise FaultsFound(faults)
 
 
@@ -109,10 +129,11 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
 
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
-    store = await strong_store(network)
+    store, dialled = await asyncio.gather(strong_store(network), dialling(network))
     for finding in (
         *members(network),
         store,
+        *dialled,
         *ways(network),
         *local_findings(str(network.config.home)),
     ):
@@ -131,7 +152,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     silent = [
         node
         for node in network.registry.nodes()
-        if node.status is not NodeStatus.ACTIVE and node.address and not node.has_left
+        if node.status is not NodeStatus.ACTIVE and node.address and not (node.has_left or node.relay)
     ]
     for address in dict.fromkeys((*addresses, *map(node_address, silent))):
         found = await ports_of([address])
@@ -254,7 +275,7 @@ def members(network: AgentNetwork) -> list[Finding]:
         "check that its machine is on and its node runs; if so, type 'zmesh doctor' there too, and look for a firewall"
     )
     findings = [
-        Finding(False, f"{node.node_id} is {node.status.value}, last at {node_address(node)}", advice)
+        Finding(False, f"{node.node_id} is {node.status.value}, last {node_way(node)}", advice)
         for node in others
         if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
     ]
@@ -264,7 +285,7 @@ def members(network: AgentNetwork) -> list[Finding]:
     if there:
         where = ", but none on another machine" if len(local) == len(up) else ""
         findings.insert(0, Finding(True, f"this node sees {there} other{'s' if there > 1 else ''}{where}"))
-    elif not findings:
+    elif not findings and not _without_way(network):
         addresses = " or ".join(
             [node_address(node) for node in others if node.node_id in local and "127.0.0." not in node.address]
             or network.info().addresses
@@ -321,13 +342,66 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
 
 def ways(network: AgentNetwork) -> list[Finding]:
     """Check the ways by which this node looks for others."""
-    info = network.info()
-    findings = [Finding("failed" not in state, f"{way}: {state}") for way, state in info.discovery.items()]
-    hosts = [address for address in info.addresses if "127.0.0." not in address and "[::1]" not in address]
-    if hosts:
-        return [Finding(True, f"others can dial {', '.join(hosts)}"), *findings]
-    advice = "connect the machine to a network, or start the node without --listen tcp://127.0.0.1"
-    return [Finding(False, "only programs of this machine can dial this node", advice), *findings]
+    return [Finding("failed" not in state, f"{way}: {state}") for way, state in network.info().discovery.items()]
+
+
+def _without_way(network: AgentNetwork) -> list[Incident]:
+    """The problems with peers that have answered, but only in one direction. They say more than a general finding."""
+    kinds = (zmesh.IncidentKind.NOT_DIALLED, zmesh.IncidentKind.ONE_SIDED)
+    return [problem for problem in network.problems() if problem.kind in kinds]
+
+
+async def dialling(network: AgentNetwork) -> list[Finding]:
+    """Ask other machines to dial back. If one cannot, an answer to a request proves its way through a relay."""
+    timeout_s = max(ANSWER_S, network.config.effective_timings.least_wait_s)
+    check = await network.check_dialling(timeout_s)
+    info, nodes = network.info(), network.registry.nodes()
+    if not (check.reached_by or check.failures or info.relays) and not _outer(info.addresses):
+        advice = "connect the machine to a network, or start the node without --listen tcp://127.0.0.1"
+        return [Finding(False, "only programs of this machine can dial this node", advice)]
+    failed = [node for node in nodes if node.node_id in check.failures]
+    answers = await asyncio.gather(*(_ask(network, node) for node in failed))
+    served = [answer.node_id for answer in answers if isinstance(answer, zmesh.NodeActivity)]
+    findings = dial_findings(check, network.info(), served)
+    if not findings and not _without_way(network):
+        why = f"the version of zmesh on {_some(check.outdated)} is too old to be asked" if check.outdated else ""
+        why = why or "no node of another machine is there to ask"
+        findings = [Finding(None, f"whether others can dial {', '.join(info.addresses)} was not checked: {why}")]
+    return [*findings, *relay_findings(nodes, check.outdated)]
+
+
+def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -> list[Finding]:
+    """``served`` has the members that cannot dial this node, and have answered a request nevertheless."""
+    own = "this command" if info.is_client else "this node"  # whose ports are not those of a running node
+    findings = [Finding(True, f"{_some(check.reached_by)} can dial {own} directly")] if check.reached_by else []
+    for name, trouble in check.failures.items():
+        text = f"{name} cannot dial {own} ({trouble})"
+        if name in served and info.relays:
+            findings.append(Finding(True, f"{text}, and reaches it through the relay of {' or '.join(info.relays)}"))
+        else:
+            advice = "open this node's ports, or let a member that both can reach relay, with all its ten ports open"
+            findings.append(Finding(False, text, advice))
+    if check.unanswered:
+        findings.append(Finding(None, f"{_some(check.unanswered)} did not say in time whether it can dial {own}"))
+    return findings
+
+
+def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[Finding]:
+    """Name all members that need an update, because some node can only be reached through a relay."""
+    relayed = [node.node_id for node in nodes if node.relays and node.status is not NodeStatus.DISCONNECTED]
+    if not (relayed and outdated):
+        return []
+    text = f"members with an earlier version of zmesh cannot use the relays of {_some(relayed)}"
+    return [Finding(False, text, f"update {', '.join(outdated)}")]
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMED_NODES:,} more" if len(names) > NAMED_NODES else ""
+    return ", ".join(names[:NAMED_NODES]) + more
+
+
+def _outer(addresses: Sequence[str]) -> list[str]:
+    return [address for address in addresses if "127.0.0." not in address and "[::1]" not in address]
 
 
 def local_findings(directory: str) -> list[Finding]:

@@ -165,7 +165,8 @@ async def _described(context: CommandContext, name: str) -> FunctionInfo:
         )
     from zmesh.functions.catalog import unknown_function  # 'zmesh --help' does not import the library
 
-    raise unknown_function(name, [info.name for info in await context.network.functions()])
+    error = unknown_function(name, [info.name for info in await context.network.functions()])
+    raise UnknownFunction(f"{error}{context.why_missing()}")
 
 
 def result_report(event: str, schema: Schema, payload: bytes) -> Report:

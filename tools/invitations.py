@@ -25,7 +25,7 @@ from zmesh.tools.options import (
     seconds,
     whole_number,
 )
-from zmesh.tools.output import INVITATION_S, clock_time, next_machine, table
+from zmesh.tools.output import INVITATION_S, clock_time, hidden_authority, next_machine, table
 from zmesh.tools.reach import gathered, told, warned
 
 if TYPE_CHECKING:
@@ -135,7 +135,8 @@ def _make(config: NetworkConfig, terms: Terms, own: Sequence[str], *, for_script
     join = authority.create_invitation(
         now_ms(), int(terms.valid * 1000), addresses, free_name=terms.name, roles=roles, machines=terms.machines
     )
-    warnings = keystore.inventory().warnings_of(roles)
+    relays = [] if terms.address else [relay for node in keystore.running() for relay in node.relays]
+    warnings = [*keystore.inventory().warnings_of(roles), *hidden_authority(relays)]
     label = zmesh.security.parse_join_string(join).label
     fields = {"join": join, "id": label, "valid_s": terms.valid, "addresses": list(addresses), "warnings": warnings}
     lines = [join] if for_scripts else next_machine(join)[: 2 if terms == Terms() else 1]

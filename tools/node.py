@@ -48,7 +48,16 @@ from zmesh.tools.options import (
     local_addresses,
     network_command,
 )
-from zmesh.tools.output import INVITATION_S, RegistryReports, banner, incident_report, mesh_report, message_report
+from zmesh.tools.output import (
+    INVITATION_S,
+    RELAYS,
+    RegistryReports,
+    banner,
+    hidden_authority,
+    incident_report,
+    mesh_report,
+    message_report,
+)
 from zmesh.tools.reach import UNREACHED
 from zmesh.tools.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
 
@@ -308,6 +317,8 @@ async def _report_changes(network: AgentNetwork, console: Console) -> None:
                 _log.debug("%s", line)
         else:
             console.report(report)
+        if report.event == RELAYS and any(each.node_id == network.node_id for each in network.authority()):
+            console.report(Report("", [f"! {line}" for line in hidden_authority(event.node.relays)], timed=True))
 
 
 async def _report_cuts(network: AgentNetwork, console: Console) -> None:

@@ -279,6 +279,18 @@ CODE_ADVICE = (
 )
 
 
+def hidden_authority(relays: Sequence[str]) -> list[str]:
+    """The warning for a machine that can invite and has these relays. A relay only serves members."""
+    if not relays:
+        return []
+    machine = relays[0].partition("/")[0]
+    warning = (
+        "a new machine must dial this one to join, which only works from this network. For others, type 'zmesh "
+        f"authority give {machine}' here, and then 'zmesh invite' on {machine}"
+    )
+    return [warning]
+
+
 def next_machine(join: str | None) -> list[str]:
     """The command for the next machine."""
     if join is None:

@@ -6,6 +6,7 @@ from zmesh.blocking.client import BlockingClient, connect
 from zmesh.blocking.remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.config import NetworkConfig, Timings
 from zmesh.coordinator.coordinator import Unfinished
+from zmesh.coordinator.dial_check import DialCheck
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss, LossCause
 from zmesh.errors import (
@@ -154,6 +155,7 @@ __all__ = [
     "Coordination",
     "Counter",
     "DeadLetter",
+    "DialCheck",
     "DistributedState",
     "Document",
     "Durations",

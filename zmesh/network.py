@@ -36,6 +36,7 @@ from msgspec.structs import replace
 
 from zmesh.config import NetworkConfig, parse_peer_addresses
 from zmesh.coordinator.coordinator import Unfinished
+from zmesh.coordinator.dial_check import DialCheck, check_dialling
 from zmesh.coordinator.pairing import JoinRequest, NearbyMesh
 from zmesh.core.life import Loss
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
@@ -847,6 +848,15 @@ class AgentNetwork:
         ``ConfigurationError`` if the address is invalid, and ``NotJoined``.
         """
         return await self._own.other_mesh_at(address)
+
+    async def check_dialling(self, timeout_s: float = 5.0) -> DialCheck:
+        """Ask members of up to three other machines to dial this node directly, as ``zmesh doctor`` does.
+
+        A node that they cannot dial is reached through ``info().relays``. Raises ``UsageError``, ``NotJoined``.
+        """
+        check_seconds(timeout_s=timeout_s)
+        node = await self._own_with_news()
+        return await check_dialling(node.record, node.registry.records_up(), node.control, timeout_s)
 
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
         """Ask a nearby mesh for a join string, which makes this machine a member (``NetworkConfig(join=...)``).

@@ -74,6 +74,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     is_client: bool  # whether it joined with ``NetworkConfig(client=True)``
     has_policy: bool = False  # without a policy in force, every node may do everything
     certificate_end_ms: int = 0  # when the certificate of this machine expires, unless it is renewed; 0 if simulated
+    relays: tuple[str, ...] = ()  # the members that forward to this node, because some nodes cannot dial it
 
 
 class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,6 +94,7 @@ NEIGHBOUR_S: Final = 1.0  # for a node of this machine to answer
 ABANDON_STEP_S: Final = 2.0  # for each part to close after a failed start
 JOIN_PATIENCE_S: Final = 3.0  # how long join_network waits for a given address; discovery continues after it
 ANSWERS: Final = (  # incidents that prove that a node answered
+    IncidentKind.NOT_DIALLED,
     IncidentKind.REFUSED_BY_PEER,
     IncidentKind.REFUSED_CERTIFICATE,
     IncidentKind.FOREIGN_MESH,
@@ -152,7 +154,11 @@ class Node:
         self.control = self._planes.control
         self.record = self._planes.make_record()
         self.registry = Registry(
-            self.control.last_heard_ms, self._wall_ms, self._note_shared_id, self._planes.carrier.connection_to
+            self.control.last_heard_ms,
+            self._wall_ms,
+            self._note_shared_id,
+            self._planes.carrier.connection_to,
+            self.why_not_dialled,
         )
         identity = self._identity
         verifier = Verifier(identity.mesh_id, identity.authority_public)
@@ -288,6 +294,8 @@ class Node:
         elif isinstance(notice, RelaysNotice):
             self.record = self.record.changed(via=notice.via)
             self.registry._update_self(self.record)
+            with suppress(KeystoreError):  # only ``zmesh invite`` reads it, for a warning
+                self._tell_neighbours()
         elif isinstance(notice, PeerNotice):
             self._check_roles(notice.event.record.node_id, notice.event.record.certificate)
 
@@ -598,10 +606,18 @@ class Node:
             dial=self.control.dial,
             look=self._dial_neighbours,
             incidents=self._incidents,
-            awaited=self.control.awaited,
+            awaited=lambda: self.control.awaited() | {problem.source for problem in self._not_dialled()},
             has_bootstrap=has_bootstrap,
             news=self.plane.runtime.alarms.news(),
         )
+
+    def _not_dialled(self) -> list[Incident]:
+        """Of the peers that answer this node, and have no way back."""
+        return [problem for problem in self._planes.problems() if problem.kind == IncidentKind.NOT_DIALLED]
+
+    def why_not_dialled(self) -> str:
+        """The cause and the remedy for one such peer, or ""."""
+        return next((problem.reason for problem in self._not_dialled()), "")
 
     def _dial_neighbours(self) -> None:
         """Connect to the other nodes of this key directory. They run on this machine, and need no discovery."""
@@ -692,7 +708,7 @@ class Node:
 
     def _report_silence(self, given: Sequence[str]) -> None:
         if self.control.statistics().incidents.keys() & ANSWERS:
-            return  # a node answered and refused, and the user was told why
+            return  # a node answered, and refused or has no way back, and the user was told why
         places = ", ".join(given)
         reason = f"no node has answered at {places} within {self._join_wait_s:g} s; this node keeps trying"
         self._incidents.report(IncidentKind.NOBODY_ANSWERED, source=places, reason=reason, always=True)
@@ -785,6 +801,7 @@ class Node:
             is_client=self.config.client,
             has_policy=self.policy.is_in_force,
             certificate_end_ms=identity.vouched_until_ms if identity.certificate else 0,
+            relays=tuple(via.relay for via in self.record.via),
         )
 
     def _ways(self) -> dict[str, str]:
@@ -815,8 +832,9 @@ class Node:
 
     def _tell_neighbours(self) -> None:
         """Note in the key directory where this node is. Programs here may not reach an advertised address."""
+        info = self.info()
         inside = [endpoint_of(*self._planes.local_address)] if self.config.advertise else []
-        self.credentials.announce(tuple(dict.fromkeys((*self.info().addresses, *inside))))
+        self.credentials.announce(tuple(dict.fromkeys((*info.addresses, *inside))), info.relays)
 
     def renumber(self, above: int) -> None:
         """Take a greater incarnation, because the mesh remembers a later start of this node."""
@@ -851,7 +869,11 @@ class Node:
     def _authority_holders(self) -> list[AuthorityHolder]:
         """The other nodes that can certify this machine and whose addresses are known."""
         return [
-            AuthorityHolder(address, record.authority is AuthorityPart.FOUNDING)
+            AuthorityHolder(
+                address,
+                record.authority is AuthorityPart.FOUNDING,
+                partial(self.control.stand_ins, record) if record.via else None,
+            )
             for record in self.registry.records_up()
             if record.authority and (address := self.registry.address_of(record.node_id))
         ]

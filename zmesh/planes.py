@@ -58,6 +58,7 @@ class AuthorityHolder(NamedTuple):
 
     address: str  # "tcp://HOST:PORT"
     is_founding: bool  # it has the founding key, not only a share in the authority
+    stand_ins: Callable[[], Awaitable[Sequence[str]]] | None = None  # see ``Control``, if it has relays
 
 
 class NodeCredentials(Protocol):
@@ -140,7 +141,7 @@ class NodeCredentials(Protocol):
     async def remember(self, addresses: Sequence[str]) -> None:
         """Store addresses of members for the next start. Raises ``KeystoreError``."""
 
-    def announce(self, addresses: Sequence[str]) -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
         """Announce this node's addresses to the other nodes of this machine."""
 
     def authority_part(self) -> AuthorityPart:
@@ -187,6 +188,12 @@ class Control(Protocol):
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""
+
+    async def ask_to_dial(self, node_id: str) -> str | None:
+        """Ask a member to dial this node directly. Returns why it cannot; "" if it can, and None without an answer."""
+
+    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+        """Addresses on this machine that lead through a member's relays to its first port, for half a minute."""
 
     def report_loads(self, loads: Loads) -> None:
         """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""

@@ -360,6 +360,8 @@ async def _in_line(network: AgentNetwork, remote: BaseRemote, payload: bytes) ->
 
 
 def nobody_there(network: AgentNetwork, what: str) -> UnknownFunction:
+    if why := network._joined.why_not_dialled():
+        return UnknownFunction(f"{what}: {why}")
     reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
     return UnknownFunction(
         f"{what}: no other node of the mesh {network.info().mesh!r} in {network.config.home} was found. Start "

@@ -937,7 +937,9 @@ class _EnrolmentAttempt:
         return (
             f"this machine was not let in within {timeout_s:g} s ({tried}): start `zmesh-node` on the machine that "
             "made the join string, open its port in firewalls, or make a string with an address that this machine "
-            "can reach, by `zmesh invite --address tcp://HOST:PORT` there"
+            "can reach, by `zmesh invite --address tcp://HOST:PORT` there. If that machine is behind a NAT, as "
+            "a laptop is, others cannot join by it: make the string on a member that can be dialled, after `zmesh "
+            "authority give MEMBER`, or found the mesh on such a machine"
         )
 
 

@@ -173,6 +173,7 @@ class Members:
         lost: Callable[[str], None],
         at_the_door: Callable[[], int],
         record_came: Callable[[NodeRecord], None] = lambda record: None,
+        why_not_dialled: Callable[[Contact], str] = lambda contact: "",
     ) -> None:
         """``introduce`` connects to a node at all its addresses. ``lost`` is called when a member has died or left.
 
@@ -199,6 +200,7 @@ class Members:
         self.plane_state = plane_state
         self._notify = notify
         self._lost, self._introduce, self._tell_record = lost, introduce, record_came
+        self._why_not_dialled = why_not_dialled
         self._routes = PeerRoutes(links, allowed, clock, timings.redial_interval_s, introduce, self._incarnation_of)
         self._outgoing = Outgoing(record.node_id, self._routes, incidents, clock)
         self._notices = MemberNotices(
@@ -438,17 +440,18 @@ class Members:
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
         if tried is None or not is_current or reason != NO_ANSWER:
             return
-        host = next((host for host, _ in addresses_of(tried)), "any address")
-        self.cannot_dial(tried, f"does not answer at {host}")
+        self.cannot_dial(tried)
 
-    def cannot_dial(self, contact: Contact, trouble: str) -> None:
+    def cannot_dial(self, contact: Contact) -> None:
         """Report a node to which there is no way, if it is heard."""
         node_id, first = contact.node_id, contact.introduction_port
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
-        reason = (
-            f"{node_id} reaches this node, but {trouble}: open its ports {first} to {first + PORTS_PER_NODE - 1} in "
-            "the firewall of its machine. A node behind a NAT needs this version of zmesh, and a member that relays"
+        host = next((host for host, _ in addresses_of(contact)), "any address")
+        reason = self._why_not_dialled(contact) or (
+            f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
+            f"{first + PORTS_PER_NODE - 1} in the firewall of its machine. If it is behind a NAT and runs an earlier "
+            "version of zmesh, update it"
         )
         self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
 

@@ -71,6 +71,7 @@ from zmesh.security.administration import Administration
 from zmesh.security.audit import AuditFiles
 from zmesh.security.certificates import decode_chain
 from zmesh.security.inventory import Inventory
+from zmesh.security.keystore import StoredNode
 from zmesh.security.policy.order import PolicyOrder
 from zmesh.security.rulings import Rulings
 from zmesh.storage.messages import MessageFile, MessageStorage
@@ -466,30 +467,30 @@ class CertificateRenewal:
         holders = sorted(self._holders(), key=lambda holder: not holder.is_founding)[:MAX_ASKED]
         if self._client or not holders:
             return
-        abandoned = threading.Event()
+        abandoned, node_id = threading.Event(), self._claim.identity.node_id
         try:
-            await in_thread(self._renew_by, holders, now, abandoned.is_set)
+            machine = await in_thread(self._keystore.to_renew, node_id, now, is_founder_there=holders[0].is_founding)
+            if machine is None:
+                return
+            for holder in holders:
+                addresses = (holder.address, *(await holder.stand_ins() if holder.stand_ins else ()))
+                if await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set):
+                    return
         except KeystoreError as error:
             self._report_failure(str(error), has_expired=False)
         finally:
             abandoned.set()
 
-    def _renew_by(self, holders: Sequence[AuthorityHolder], now: int, is_abandoned: Callable[[], bool]) -> None:
-        node_id = self._claim.identity.node_id
-        machine = self._keystore.to_renew(node_id, now, is_founder_there=holders[0].is_founding)
-        if machine is None:
-            return
-        for holder in holders:
-            mesh = self._keystore.whom_to_ask((holder.address,))
-            try:
-                renewed = renew(mesh, machine, RENEW_TIMEOUT_S, is_abandoned)
-            except InvitationError as error:
-                logger.info("%s did not renew the certificate of this machine: %s", holder.address, error)
-            else:
-                self._keystore.save_renewed(machine, renewed.certificate, now)
-                return
-            if is_abandoned():
-                return
+    def _renew_at(
+        self, addresses: Sequence[str], machine: StoredNode, now: int, is_abandoned: Callable[[], bool]
+    ) -> bool:
+        try:
+            renewed = renew(self._keystore.whom_to_ask(addresses), machine, RENEW_TIMEOUT_S, is_abandoned)
+        except InvitationError as error:
+            logger.info("%s did not renew the certificate of this machine: %s", addresses[0], error)
+            return False
+        self._keystore.save_renewed(machine, renewed.certificate, now)
+        return True
 
     def _report_failure(self, reason: str, *, has_expired: bool) -> None:
         if reason != self._failure and not has_expired:  # the last warning says that it has expired
@@ -596,8 +597,8 @@ class KeystoreCredentials(Struct, frozen=True):
     async def remember(self, addresses: Sequence[str]) -> None:
         await in_thread(self.claim.remember, addresses)
 
-    def announce(self, addresses: Sequence[str]) -> None:
-        self.claim.announce(addresses)
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
+        self.claim.announce(addresses, relays)
 
     def authority_part(self) -> AuthorityPart:
         return self.keystore.authority_part()

@@ -269,8 +269,8 @@ class OwnReach:
             )
         else:
             reason = (
-                f"{node_id} cannot dial back ({answer.trouble}), and no member that both can reach relays: start one "
-                f"without --no-relay, or {open_ports}"
+                f"{node_id} cannot dial back ({answer.trouble}), and there is no relay that both can reach: start "
+                f"a member without --no-relay, or {open_ports}"
             )
         if not self._is_heard(node_id):
             self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason)
@@ -305,7 +305,9 @@ class PeerReach:
         self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
         self._checks, self._settings, self._incidents, self._clock = checks, settings, incidents, clock
         self._looks: dict[str, tuple[float, int]] = {}  # by relayed node: the next look, and the number of looks
-        self._unreached: dict[str, tuple[float, Contact, str]] = {}  # nodes that were told so: since when, and why
+        self._unreached: dict[str, tuple[float, Contact]] = {}  # nodes that were told so, and since when
+        self._troubles: dict[str, tuple[int, str]] = {}  # the last nodes that were told so: incarnation, and why
+        self._offset = 0  # of this node's port for relaying, once it is open
 
     def answer(self, request: IntroductionRequest, reply: Callable[[DialBack], None]) -> None:
         """Answer the question of an admitted node, now or later."""
@@ -316,7 +318,12 @@ class PeerReach:
 
         def checked(finding: Finding) -> None:
             if finding.trouble and len(self._unreached) < MAX_UNREACHED:
-                self._unreached.setdefault(contact.node_id, (self._clock(), contact, finding.trouble))
+                self._unreached.setdefault(contact.node_id, (self._clock(), contact))
+            self._troubles.pop(contact.node_id, None)
+            if finding.trouble:
+                self._troubles[contact.node_id] = contact.incarnation, finding.trouble
+            if len(self._troubles) > MAX_UNREACHED:
+                del self._troubles[next(iter(self._troubles))]
             self._use(contact, finding)
             hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if finding.trouble else ()
             reply(DialBack(finding.trouble[:MAX_DETAIL], hints, offers))
@@ -324,8 +331,29 @@ class PeerReach:
         if not self._checks.check(contact, self._settings.probe_wait_s, checked):
             reply(DialBack(offers_relay=offers))
 
+    def why_not_dialled(self, contact: Contact) -> str:
+        """Cause and remedy, if this node has no way to one that has asked it to dial back; else ""."""
+        incarnation, trouble = self._troubles.get(contact.node_id, (0, ""))
+        if incarnation != contact.incarnation:
+            return ""
+        own, first = self._members.record, contact.introduction_port
+        if relays := [via.relay for via in relays_of(contact) if via.relay != own.node_id]:
+            remedy = f"this node does not get through its relay {relays[0]}: let it reach all ten ports of that node"
+        elif own.relay_part != RelayPart.OFFERS:
+            remedy = "this node does not relay: start it, or another that both can reach, without --no-relay"
+        elif self._offset:
+            port = own.introduction_port + self._offset
+            remedy = f"it has not reached this node's relay: open port {port} in the firewall of this machine"
+        else:
+            remedy = "it uses no relay: start a member that both can reach"
+        return (
+            f"{contact.node_id} reaches this node, but cannot be dialled back ({trouble}), and {remedy}. Or make its "
+            f"ports {first} to {first + PORTS_PER_NODE - 1} reachable"
+        )
+
     def _open_port(self) -> int:
         offset, own = self._thread.open_port(), self._members.record.node_id
+        self._offset = offset
         if not offset:
             reason = "this node cannot relay for others, since the ports 5 to 8 above its first one are in use"
             self._incidents.report(IncidentKind.RELAY_FULL, source=own, reason=reason)
@@ -353,12 +381,12 @@ class PeerReach:
     def review(self, now: float) -> None:
         if self._looks:
             self._look_again(now)
-        for node_id, (since, contact, trouble) in list(self._unreached.items()):
+        for node_id, (since, contact) in list(self._unreached.items()):
             if self._links.connected_route(node_id) is not None:
                 del self._unreached[node_id]
             elif now - since > SETTLE_S * self._settings.slowness:
                 del self._unreached[node_id]
-                self._members.cannot_dial(contact, f"cannot be dialled back ({trouble})")
+                self._members.cannot_dial(contact)
 
     def _look_again(self, now: float) -> None:
         members = self._members.view.members

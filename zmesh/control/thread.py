@@ -14,6 +14,8 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -29,7 +31,7 @@ from zmesh.control.introduction import FindAuthority, Introductions, Introductio
 from zmesh.control.members import Members
 from zmesh.control.relays import OwnReach, PeerReach
 from zmesh.core.introduction import DialBack
-from zmesh.core.membership.messages import NodeRecord, RecordChanges, Via, addresses_of
+from zmesh.core.membership.messages import NodeRecord, RecordChanges, Via, addresses_of, contact_of
 from zmesh.errors import check
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlAddress, ControlNotice, Loads, RelaysNotice, SharedPlaneState
@@ -42,7 +44,7 @@ from zmesh.security.certificates import check_signature
 from zmesh.security.rulings import Rulings
 from zmesh.statistics import ControlStatistics
 from zmesh.transport.relay.server import RelayLimits
-from zmesh.transport.relay.thread import OwnPorts, RelayThread
+from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
 from zmesh.transport.zeromq import BoundSockets, bound_host
 from zmesh.wire.control import remembered_alive, remembered_record
 
@@ -168,9 +170,29 @@ class ControlPlane:
         """Check whether a node is alive after a data connection to it broke."""
         self.call(lambda loop: loop.members.disconnected(node_id))
 
-    def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
-        """See ``OwnReach.ask_to_dial``. ``done`` runs on the control thread."""
-        self.call(lambda loop: loop.own_reach.ask_to_dial(node_id, done))
+    async def ask_to_dial(self, node_id: str) -> str | None:
+        """See ``zmesh.planes.Control``."""
+        answer: Future[DialBack | None] = Future()
+        answer.set_running_or_notify_cancel()  # so that it takes a late result
+        self.call(lambda loop: loop.own_reach.ask_to_dial(node_id, answer.set_result))
+        told = await asyncio.wrap_future(answer)
+        return None if told is None else told.trouble
+
+    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+        """See ``zmesh.planes.Control``."""
+        opened: Future[list[str]] = Future()
+        opened.set_running_or_notify_cancel()
+
+        def open_them(_loop: ControlLoop) -> None:
+            addresses = []
+            for host, port in (relayed_address(contact_of(record), via) for via in record.via):
+                with suppress(OSError):  # there are no more files
+                    if (proxy := self.relays.way_to(host).proxy) is not None:
+                        addresses.append(proxy.endpoint_for(host, port))
+            opened.set_result(addresses)
+
+        self.call(open_them)
+        return await asyncio.wrap_future(opened)
 
     def report_loads(self, loads: Loads) -> None:
         """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""
@@ -196,7 +218,8 @@ class ControlPlane:
         loop = self.loop
         if loop is None:
             return set()
-        return loop.members.awaited() | loop.introductions.answering() | loop.own_reach.awaited()
+        awaited = loop.members.awaited() | loop.introductions.answering() | loop.own_reach.awaited()
+        return awaited.difference(self._incidents.sources(IncidentKind.NOT_DIALLED))
 
     def problems(self) -> list[Incident]:
         """The lasting faults that the control thread has found."""
@@ -423,6 +446,7 @@ class ControlLoop:
             lost=lambda node_id: self.introductions.lost(node_id),
             at_the_door=lambda: self.listeners[0].connections,
             record_came=lambda record: self.own_reach.record_came(record),
+            why_not_dialled=lambda contact: self._peer_reach.why_not_dialled(contact),
         )
         self.introductions = Introductions(
             context=context,

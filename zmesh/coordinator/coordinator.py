@@ -167,7 +167,8 @@ class Coordinator:
             self._links.forget_sessions(record.node_id, f"node {record.node_id} has restarted")
         is_known = self._registry.incarnation_of(record.node_id) == record.incarnation
         was_dead = is_known and not self._registry.is_alive(record.node_id)
-        relay = notice.way.relay
+        # without a route, as in a wide mesh, a relay is the likely way
+        relay = notice.way.relay if notice.host else next((via.relay for via in record.via), "")
         # the first address that the node states, until one has answered
         host = ("" if relay else notice.host) or next(iter(record.hosts), "")
         self._registry._apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
@@ -425,7 +426,7 @@ class PeerCache:
 
     def _current(self) -> tuple[str, ...]:
         """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""
-        address_of = self._registry.address_of
+        address_of = self._registry._direct_address_of
         kept = {name: address for name in self._members if (address := address_of(name))}
         if len(kept) < MAX_REMEMBERED:
             names = self._registry.names()

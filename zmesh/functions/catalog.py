@@ -21,7 +21,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.requests import without_deadline
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import NodeStatus
-from zmesh.registry.registry import MET_NOBODY, Registry
+from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
 DESCRIBE: Final = b"?"
@@ -94,7 +94,7 @@ class Catalog:
 
     def unknown(self, name: str) -> UnknownFunction:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
-        return UnknownFunction(f"{error} ({MET_NOBODY})") if self._registry.has_met_nobody else error
+        return UnknownFunction(f"{error} ({why})") if (why := self._registry._why_missing()) else error
 
     async def wait_for(self, name: str, timeout_s: float = inf) -> bool:
         """Whether the function is served. If not, wait a moment for nodes that have only just started."""

@@ -67,7 +67,7 @@ from zmesh.model import AgentMessage, Capability, MessagePriority, MessageType, 
 from zmesh.process.forks import senders
 from zmesh.process.loop import LoopThread
 from zmesh.registry.health import HealthCheck, HealthMonitor
-from zmesh.registry.registry import MET_NOBODY, Registry, StartupPeers
+from zmesh.registry.registry import Registry, StartupPeers
 from zmesh.security.sealing import purpose_of_message
 from zmesh.wire.data import SEALED, Kind
 from zmesh.wire.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES
@@ -1023,7 +1023,7 @@ class Messenger:
             return self.local
         node_id = self._home_of(agent_id)
         if node_id is None:
-            reason = f": {MET_NOBODY}" if self._registry.has_met_nobody else ""
+            reason = f": {why}" if (why := self._registry._why_missing()) else ""
             raise UnknownAgent(f"agent {agent_id!r} is not on any node known to this one{reason}")
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 

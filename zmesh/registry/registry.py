@@ -422,12 +422,13 @@ class Registry:
         wall_ms: Callable[[], int],
         shared_id: Callable[[int, str], None] = lambda agent_id, other: None,
         connection_to: Callable[[str], str] = lambda fingerprint: "",
+        why_not_dialled: Callable[[], str] = lambda: "",
     ) -> None:
         """``shared_id(agent_id, node_id)`` is called when that node has an agent with the id of an agent here.
 
-        ``connection_to`` is that of the ``Carrier``.
+        ``connection_to`` is that of the ``Carrier``. ``why_not_dialled`` explains why a peer has no way to this node.
         """
-        self._connection_to = connection_to
+        self._connection_to, self._why_not_dialled = connection_to, why_not_dialled
         self._shared_id = shared_id
         self._nodes: dict[str, ListedNode] = {}
         self._up: list[NodeRecord] | None = None  # the result of ``records_up``, until a node changes
@@ -548,8 +549,8 @@ class Registry:
             telling.cancel()
 
     def _tell_waiting(self, complaint: str) -> None:
-        if self.has_met_nobody:
-            logger.warning("%s so far: %s", complaint, MET_NOBODY)
+        if why := self._why_missing():
+            logger.warning("%s so far: %s", complaint, why)
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float, complaint: str) -> None:
         self._thread.check()
@@ -562,10 +563,14 @@ class Registry:
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            reason = f": {MET_NOBODY}" if self.has_met_nobody else ""
+            reason = f": {why}" if (why := self._why_missing()) else ""
             raise RequestTimeout(f"{complaint} within {timeout_s:g} s{reason}") from None
 
     # -- where nodes are ---------------------------------------------------------------------------------------------
+
+    def _why_missing(self) -> str:
+        """Why this node may not know an agent that exists, or ""."""
+        return self._why_not_dialled() or (MET_NOBODY if self.has_met_nobody else "")
 
     @property
     def has_met_nobody(self) -> bool:
@@ -605,6 +610,11 @@ class Registry:
         if node is None or node.is_self or node.record.client or node.liveness is NodeStatus.DISCONNECTED:
             return ""
         return endpoint_of(node.host, node.record.introduction_port + node.shift) if node.host else ""
+
+    def _direct_address_of(self, node_id: str) -> str:
+        """As ``address_of``, but "" for a node that is reached through a relay."""
+        node = self._nodes.get(node_id)
+        return "" if node is None or node.relay else self.address_of(node_id)
 
     # -- where messages go -------------------------------------------------------------------------------------------
 
@@ -690,7 +700,7 @@ class Registry:
         try:
             found = self._directory.capable(capability, self._why_idle)
         except UnknownAgent as error:
-            raise (UnknownAgent(f"{error}; {MET_NOBODY}") if self.has_met_nobody else error) from None
+            raise (UnknownAgent(f"{error}; {why}") if (why := self._why_missing()) else error) from None
         return [one for one in found if self.home_of(one[0]) == one[1]] or found
 
     def is_offered(self, name: str | tuple[str, str]) -> bool:

@@ -595,6 +595,7 @@ class RunningNode(Struct, frozen=True):
     node_id: str  # the node's name
     pid: int  # the id of its process
     addresses: tuple[str, ...]  # "tcp://HOST:PORT" of its introduction port, best first
+    relays: tuple[str, ...] = ()  # the members that forward to it, because some nodes cannot dial it
 
 
 class StateFiles(NamedTuple):
@@ -648,14 +649,14 @@ class IdentityLock:
         if self._directory is not None:
             write_private(self._directory / ADDRESSES, "".join(f"{address}\n" for address in addresses).encode())
 
-    def announce(self, addresses: Sequence[str]) -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
         """Announce the node to other programs of this home directory. ``addresses`` are "tcp://HOST:PORT", best first.
 
         Does nothing for a client. Raises ``KeystoreError``.
         """
         if self._directory is not None:
             content = {"node_id": self.identity.node_id, "pid": os.getpid(), "addresses": list(addresses)}
-            write_private(self._directory / ANNOUNCEMENT, json.dumps(content).encode())
+            write_private(self._directory / ANNOUNCEMENT, json.dumps(content | {"relays": list(relays)}).encode())
 
     def renumber(self, now_ms: int, above: int) -> int:
         """Choose a new incarnation, store it and return it. Raises ``KeystoreError``.
@@ -810,7 +811,8 @@ class NodeStore:
             return None
         try:
             content = json.loads(data)
-            return RunningNode(name, int(content["pid"]), tuple(str(address) for address in content["addresses"]))
+            addresses, relays = tuple(map(str, content["addresses"])), tuple(map(str, content.get("relays", ())))
+            return RunningNode(name, int(content["pid"]), addresses, relays)
         except (ValueError, KeyError, TypeError):
             raise KeystoreError(f"the file {path} is damaged: remove it") from None
 

@@ -646,6 +646,13 @@ class SimulatedControl:
     def awaited(self) -> set[str]:
         return self._process.awaited()
 
+    async def ask_to_dial(self, node_id: str) -> str | None:
+        """Simulated nodes know no such question."""
+        return None
+
+    async def stand_ins(self, record: NodeRecord) -> Sequence[str]:
+        return ()
+
     def statistics(self) -> ControlStatistics:
         process = self._process
         met, view = len(process.addresses.address_of), process.machine.view
@@ -732,7 +739,7 @@ class SimulatedCredentials:
     async def remember(self, addresses: Sequence[str]) -> None:
         pass
 
-    def announce(self, addresses: Sequence[str]) -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
         pass
 
     def authority_part(self) -> AuthorityPart:

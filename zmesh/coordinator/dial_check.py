@@ -1,0 +1,49 @@
+"""Asks members of other machines to dial this node, for ``zmesh doctor`` (docs/laptops.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.core.membership.messages import NodeRecord, RelayPart
+from zmesh.planes import Control
+
+MAX_ASKED: Final = 3  # machines
+
+
+class DialCheck(Struct, frozen=True, kw_only=True):
+    """The result of ``AgentNetwork.check_dialling``."""
+
+    reached_by: tuple[str, ...]  # the members that have dialled this node directly, at all its four ports
+    failures: dict[str, str]  # by member that could not: what it has found at this node's addresses
+    unanswered: tuple[str, ...]  # the members that were asked, and have not tried it in time
+    outdated: tuple[str, ...]  # all members of other machines whose version can neither be asked nor use a relay
+
+
+async def check_dialling(own: NodeRecord, up: Sequence[NodeRecord], control: Control, timeout_s: float) -> DialCheck:
+    """This node's relays are asked first, since they are likely to be outside its network."""
+    others = [record for record in up if record.machine != own.machine and not record.client]
+    relays = [via.relay for via in own.via]
+    able = [record for record in others if record.relay_part != RelayPart.UNKNOWN]
+    of_machine: dict[str, str] = {}
+    for record in sorted(able, key=lambda each: (each.node_id not in relays, bool(each.via), each.node_id)):
+        of_machine.setdefault(record.machine, record.node_id)
+    asked = list(of_machine.values())[:MAX_ASKED]
+
+    async def ask(node_id: str) -> str | None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                return await control.ask_to_dial(node_id)
+        return None
+
+    troubles = dict(zip(asked, await asyncio.gather(*map(ask, asked)), strict=True))
+    return DialCheck(
+        reached_by=tuple(name for name, trouble in troubles.items() if trouble == ""),
+        failures={name: trouble for name, trouble in troubles.items() if trouble},
+        unanswered=tuple(name for name, trouble in troubles.items() if trouble is None),
+        outdated=tuple(sorted(record.node_id for record in others if record.relay_part == RelayPart.UNKNOWN)),
+    )
