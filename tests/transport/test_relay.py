@@ -12,7 +12,7 @@ import zmq
 from msgspec.structs import replace
 
 from perf._servers import node_port
-from tests.integration.meshes import in_loop, until
+from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.diallers import CarelessDialler
 from zmesh.core.membership.messages import Contact, Via
 from zmesh.incidents import IncidentLog
@@ -124,7 +124,7 @@ async def echoes(connection, data=b"hello"):
 async def has_ended(connection):
     """Wait for its end, or for a byte."""
     try:
-        await hear(connection, 1)
+        await asyncio.wait_for(hear(connection, 1), PATIENCE_S)
     except ConnectionError:
         return True
     return False
