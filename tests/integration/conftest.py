@@ -36,9 +36,19 @@ def _log_what_happens(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.fixture(params=["3bc55f2", "3503b9f"])
 def earlier_version(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The source of a version that was released before there were rulings of the authority."""
-    packed = subprocess.run(["git", "archive", request.param], cwd=ROOT, capture_output=True, check=False)
+    return _source_of(request.param, tmp_path)
+
+
+@pytest.fixture
+def version_without_relays(tmp_path: Path) -> Path:
+    """The source of the last such release."""
+    return _source_of("19455695", tmp_path)
+
+
+def _source_of(commit: str, tmp_path: Path) -> Path:
+    packed = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if packed.returncode:
-        pytest.skip(f"the commit {request.param} is not in this clone")
+        pytest.skip(f"the commit {commit} is not in this clone")
     source = tmp_path / "source"
     source.mkdir()
     subprocess.run(["tar", "x"], cwd=source, input=packed.stdout, check=True)
