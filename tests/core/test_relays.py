@@ -133,6 +133,25 @@ def test_a_complainer_that_does_not_relay_is_served_by_one_that_it_can_dial():
     assert not laptop.told(Unreached)
 
 
+def test_a_node_without_a_line_learns_soon_of_a_relay_that_has_started():
+    laptop = Laptop()
+    for _ in range(100):
+        laptop.doubt("declining")
+        laptop.wait(1)
+    laptop.relaying, laptop.hints = {"new"}, {"declining": ["new"]}
+    laptop.wait(2)
+    laptop.doubt("declining")
+    assert laptop.relays == ["new"]
+
+
+def test_a_revoked_relay_is_given_up_even_if_it_is_the_last():
+    laptop = Laptop("server")
+    laptop.doubt("server")
+    laptop.do(laptop.choice.revoked("server"))
+    assert not laptop.relays
+    assert not laptop.lines
+
+
 def test_each_dead_end_is_told_with_its_cause():
     laptop = Laptop("closed")
     laptop.old.add("old")

@@ -74,7 +74,7 @@ from zmesh.security.inventory import is_withdrawn
 from zmesh.security.keys import holder_of, key_names
 from zmesh.security.keystore import StoredNode
 from zmesh.security.rulings import Rulings
-from zmesh.transport.relay.thread import RelayThread, relayed_address
+from zmesh.transport.relay.thread import RelayThread, relayed_address, shown_address
 from zmesh.transport.zeromq import (
     DIALLER_EVENTS,
     MonitorEvent,
@@ -441,7 +441,7 @@ class Dials:
                 )
                 monitor = monitored(self._context, socket, DIALLER_EVENTS | int(zmq.EVENT_CONNECTED))
         except NoMoreFiles as error:  # the dial times out, and is repeated
-            report_no_more_files(self._incidents, identity.node_id, endpoint(*address), error)
+            report_no_more_files(self._incidents, identity.node_id, shown_address(*address), error)
             return
         dealer = _Dealer(socket, monitor, address)
         self._dials[dial].dealers.append(dealer)
@@ -726,7 +726,7 @@ class Introductions:
             self._welcomed(welcome)
 
     def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
-        where = endpoint(*address)
+        where = shown_address(*address)
         self._incidents.report(kind, source=where, reason=f"the introduction at {where} failed: {reason}")
         self._do(self._dialler.rejected(self._clock(), dial, code, reason))
 

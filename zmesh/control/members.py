@@ -45,6 +45,7 @@ from zmesh.core.membership.messages import (
     ViewUpdate,
     addresses_of,
     contact_of,
+    relays_of,
 )
 from zmesh.core.membership.view import View
 from zmesh.core.rulings import Standing
@@ -598,7 +599,7 @@ class Members:
                 case SendToNode(to, message):
                     self._outgoing.send(to, message, is_member=to.node_id in members)
                 case ProbePort(to):
-                    self._probe_port(to.node_id)
+                    self._probe_port(to)
                 case _:
                     self._do_seldom(effect)
 
@@ -615,10 +616,12 @@ class Members:
                 self._tell_policy()
                 self.applied_digest = self.rulings.digest
 
-    def _probe_port(self, node_id: str) -> None:
-        route = self._links.route_of(node_id)
+    def _probe_port(self, to: Contact) -> None:
+        route = self._links.route_of(to.node_id)
         if route is not None:
-            self._probes.probe(node_id, route)
+            self._probes.probe(to.node_id, route)
+        if route is not None and route.way.relay and len(relays_of(to)) > 1:  # it may be the relay that is silent
+            self._routes.doubt(to)
 
     def _member_changed(self, change: NotifyMember) -> None:
         kind, alive = change.kind, change.alive

@@ -116,6 +116,9 @@ class OwnReach:
         is_up, is_busy, failure = state.is_up, state.is_busy, state.failure
         self._do(self._choice.line_changed(self._clock(), relay, is_up=is_up, is_busy=is_busy, failure=failure))
 
+    def revoked(self, node_id: str) -> None:
+        self._do(self._choice.revoked(node_id))
+
     def start_anew(self, *, has_moved: bool) -> None:
         """Handle a new incarnation of this node, or the loss of one of its addresses."""
         self._known_relays.clear()
@@ -261,6 +264,8 @@ class OwnReach:
                 f"{node_id} answers this node, but does not dial back. It runs a version of zmesh that cannot reach "
                 f"a node behind a NAT or a firewall: update it, or {open_ports}"
             )
+            if len(self._members.view) == 1:
+                reason += ". To join those that are up to date, give the address of one with --bootstrap"
         elif unreached.relay is not None and route is not None:
             relay, port = unreached.relay.relay, route.port - 1 + unreached.relay.offset
             reason = (

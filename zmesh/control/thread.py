@@ -599,6 +599,7 @@ class ControlLoop:
 
     def _cut(self, node: AdmittedNode, _reason: str) -> None:
         self._relays.expel(node.node_id)
+        self.call(partial(self.own_reach.revoked, node.node_id))  # later, since it may change this node's record
         addresses = self.zap.take_addresses_of(node.curve_public)
         for listener in self.listeners[1:]:  # connections to the introduction port last only for one request
             listener.cut(addresses)

@@ -19,6 +19,7 @@ WANTED_LINES: Final = 2  # one in use, and one for the moment at which that rela
 MAX_QUESTIONS: Final = 4  # at the same time
 MAX_REMEMBERED: Final = 256  # peers that were asked, and complaints
 ASK_AGAIN: Final = Backoff(1.0, 30.0)  # a peer that is still silent
+ASK_UNSERVED: Final = Backoff(1.0, 2.0)  # a complainer, while this node has no line: it may know a relay by now
 DOWN_S: Final = 1.0  # between two requests to a relay whose line is down: it may have restarted
 FAILED_S: Final = 3.0  # after so long without a line, a relay that answers otherwise is of no use
 IDLE_S: Final = 5.0  # without calls, after which the complainers are asked whether they still need a relay
@@ -164,8 +165,17 @@ class RelayChoice:
             if not had_line:
                 self._effects.append(Reconnect())
         relay.is_up, relay.is_busy, relay.failure = is_up, is_busy, failure
+        if had_line and not self._up():
+            self._asked.clear()  # any of them may know another relay
         self._announce()
         self._serve(now)
+        return self._take()
+
+    def revoked(self, node_id: str) -> list[RelayEffect]:
+        self._complaints.pop(node_id, None)
+        if node_id in self._relays:
+            self._asked.clear()
+        self._drop(node_id)
         return self._take()
 
     def start_anew(self, now: float) -> list[RelayEffect]:
@@ -213,7 +223,8 @@ class RelayChoice:
         if len(self._asked) >= MAX_REMEMBERED:
             del self._asked[next(iter(self._asked))]
         times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
-        self._asked[key] = now + ASK_AGAIN.pause_s(times) * self._slowness, times
+        backoff = ASK_UNSERVED if contact.node_id in self._complaints and not self._up() else ASK_AGAIN
+        self._asked[key] = now + backoff.pause_s(times) * self._slowness, times
         self._open[contact.node_id] = ask = Ask(contact, asking)
         self._effects.append(ask)
         return True

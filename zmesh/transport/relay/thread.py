@@ -65,6 +65,14 @@ def relayed_address(contact: Contact, via: Via) -> tuple[str, int]:
     return f"{contact.node_id} {contact.incarnation}{_THROUGH}{via.relay} {via.offset} {via.turn}", 0
 
 
+def shown_address(host: str, port: int) -> str:
+    """An address for people, whose host may be one of ``relayed_address``."""
+    if _THROUGH not in host:
+        return endpoint_of(host, port)
+    target = _target_at(host)
+    return f"{target.node_id}{_THROUGH}{target.via.relay}"
+
+
 def _target_at(host: str) -> _Target:
     node_id, incarnation, _, relay, offset, turn = host.split(" ")
     return _Target(node_id, int(incarnation), Via(relay, int(offset), int(turn)))
