@@ -10,8 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from tests.control.mesh import Mesh, Node, wait_for, wait_until_all_see_all, wait_until_heard
+from zmesh.control.connections import client_socket
+from zmesh.core.introduction import Asking
 from zmesh.core.membership.messages import NodeRecord, RelayPart, Via, addresses_of, contact_of, relays_of
-from zmesh.transport.relay.pipes import Pipe
+from zmesh.transport.relay.pipes import Pipes
+from zmesh.wire.control import decode_answer, encode_introduction
 
 NOWHERE = ("127.0.0.2",)
 
@@ -21,6 +24,20 @@ def start(tmp_path):
     mesh = Mesh(tmp_path, "relays")
     with ExitStack() as stack:
         yield lambda name, **options: stack.enter_context(Node(mesh.identity(name), **{"machine": name} | options))
+
+
+class Tap:
+    """A socket that notes what is sent."""
+
+    def __init__(self, connection, seen):
+        self.connection, self.seen = connection, seen
+
+    def __getattr__(self, name):
+        return getattr(self.connection, name)
+
+    def send(self, data):
+        self.seen.extend(data)
+        return self.connection.send(data)
 
 
 def relays(node):
@@ -33,7 +50,7 @@ def problems(node):
 
 def dial_back(node, other):
     answers = queue.SimpleQueue()
-    node.plane.ask_to_dial(other.name, answers.put)
+    node.plane.call(lambda loop: loop.own_reach.ask_to_dial(other.name, answers.put))
     return answers.get(timeout=60)
 
 
@@ -59,8 +76,10 @@ def test_nodes_that_can_dial_each_other_start_no_relay(start):
 
 
 def test_two_hidden_nodes_meet_through_a_relay_that_sees_no_plain_text(start, monkeypatch):
-    seen, send = bytearray(), Pipe._send
-    monkeypatch.setattr(Pipe, "_send", lambda pipe, sink, data: seen.extend(data) or send(pipe, sink, data))
+    seen, join = bytearray(), Pipes.join
+    monkeypatch.setattr(
+        Pipes, "join", lambda pipes, one, other, *owners: join(pipes, Tap(one, seen), Tap(other, seen), *owners)
+    )
     server, left, right = start("server"), start("left-laptop", hosts=NOWHERE), start("right-laptop", hosts=NOWHERE)
     left.dial(server)
     right.dial(server)
@@ -101,10 +120,12 @@ def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
     laptop.dial(server)
     wait_for(lambda: "not_dialled" in problems(laptop) and "one_sided" in problems(server), "both have a problem")
     assert "--no-relay" in problems(laptop)["not_dialled"]
-    answers = queue.SimpleQueue()
-    asking = replace(laptop.plane.loop.introductions.request(), asking=2)
-    server.plane.call(lambda loop: loop._peer_reach.answer(asking, answers.put))
-    assert answers.get(timeout=60).offset == 0
+    keys = laptop.identity
+    with client_socket(laptop.context, keys.curve_public, keys.curve_secret, keys.gate_public) as dealer:
+        dealer.connect(f"tcp://127.0.0.1:{server.port}")
+        dealer.send(encode_introduction(replace(laptop.plane.loop.introductions.request(), asking=Asking.RELAY)))
+        assert dealer.poll(60_000)
+        assert decode_answer(dealer.recv()).dial_back.offset == 0
     socket.create_server(("127.0.0.1", server.port + 8)).close()
 
     start("helper").dial(server)

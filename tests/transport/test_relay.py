@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from perf._servers import node_port
 from tests.integration.meshes import PATIENCE_S, in_loop, until
 from tests.security.diallers import CarelessDialler
+from tests.transport.ends import turns
 from zmesh.core.membership.messages import Contact, Via
 from zmesh.incidents import IncidentLog
 from zmesh.interfaces import ControlAddress
@@ -343,14 +344,17 @@ async def test_an_idle_pipe_ends_and_one_in_use_stays():
 
 @in_loop
 async def test_a_stand_in_that_nobody_uses_is_closed():
-    loop, tasks, before = asyncio.get_running_loop(), Tasks(IncidentLog(print)), set(direct_descriptors)
-    made = stand_ins.StandIns(None, Pipes(loop), tasks)
-    made.port_for("guest", 0)
-    await until(lambda: tasks._running, "it accepts")
-    (stand_in,), (accepting,) = made._open.values(), tasks._running
-    made.review(stand_in, accepting)
-    assert not accepting.cancelling()
-    made.review(stand_in, accepting)
-    await asyncio.wait([accepting])
-    assert not made._open
-    assert direct_descriptors <= before
+    before, tasks = set(direct_descriptors), Tasks(IncidentLog(print))
+    made = stand_ins.StandIns(None, Pipes(asyncio.get_running_loop()), tasks)
+    made.port_for("unused", 0)
+    (unused,) = direct_descriptors - before
+    used = made.port_for("used", 0)
+    await turns()
+    for _ in range(2):
+        assert unused in direct_descriptors
+        made.review()
+        assert made.port_for("used", 0) == used
+        await turns()
+    assert unused not in direct_descriptors
+    assert len(direct_descriptors - before) == 1
+    await tasks.close()

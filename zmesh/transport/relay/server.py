@@ -114,7 +114,10 @@ class RelayServer:
         try:
             say(guest.line, encode_signal(Signal(Word.RING, port, number)))
             async with asyncio.timeout(limits.ring_s):
-                return await answer, guest
+                connection = await answer
+            if self._guests.get((name, incarnation)) is not guest:  # dismissed since it has answered
+                raise RelayRefused(Reply.ABSENT)
+            return connection, guest
         except BaseException:
             if answer.done() and not answer.cancelled() and answer.exception() is None:
                 release(answer.result())

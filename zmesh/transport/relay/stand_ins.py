@@ -33,6 +33,7 @@ class _StandIn(Struct, eq=False):
     port: int
     is_used: bool = True  # since the last review
     calling: int = 0
+    accepting: asyncio.Task[None] | None = None
 
 
 class StandIns:
@@ -43,6 +44,7 @@ class StandIns:
         self._call, self._pipes, self._tasks = call, pipes, tasks
         self._open: dict[tuple[str, int], _StandIn] = {}
         self._lock = threading.Lock()
+        self._reviewing: asyncio.TimerHandle | None = None
 
     def port_for(self, host: str, port: int) -> int:
         """The local port that leads to this port of a guest. Safe on any thread. Raises ``OSError``."""
@@ -56,17 +58,20 @@ class StandIns:
             return stand_in.port
 
     def _start(self, stand_in: _StandIn) -> None:
-        accepting = self._tasks.spawn(accept_all(stand_in.listener, partial(self._accept, stand_in)), "stand-in")
-        self._pipes.loop.call_later(UNUSED_S, self.review, stand_in, accepting)
+        accepting = accept_all(stand_in.listener, partial(self._accept, stand_in))
+        stand_in.accepting = self._tasks.spawn(accepting, "stand-in")
+        self._reviewing = self._reviewing or self._pipes.loop.call_later(UNUSED_S, self.review)
 
-    def review(self, stand_in: _StandIn, accepting: asyncio.Task[None]) -> None:
+    def review(self) -> None:
+        """Close those that were not used since the last review."""
         with self._lock:
-            if stand_in.is_used or stand_in.calling or stand_in in self._pipes.of_owner:
-                stand_in.is_used = stand_in in self._pipes.of_owner  # its socket may be about to connect again
-                self._pipes.loop.call_later(UNUSED_S, self.review, stand_in, accepting)
-            else:
-                del self._open[stand_in.place]
-                accepting.cancel()
+            for place, stand_in in list(self._open.items()):
+                has_calls = stand_in.calling > 0 or stand_in in self._pipes.of_owner
+                if stand_in.accepting is not None and not (stand_in.is_used or has_calls):
+                    del self._open[place]
+                    stand_in.accepting.cancel()
+                stand_in.is_used = has_calls  # its socket may be about to connect again
+        self._reviewing = self._pipes.loop.call_later(UNUSED_S, self.review) if self._open else None
 
     def _accept(self, stand_in: _StandIn, connection: socket.socket, _address: str) -> None:
         stand_in.is_used = True
