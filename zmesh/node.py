@@ -872,7 +872,7 @@ class Node:
             AuthorityHolder(
                 address,
                 record.authority is AuthorityPart.FOUNDING,
-                partial(self.control.stand_ins, record) if record.via else None,
+                None if self.registry._direct_address_of(record.node_id) else partial(self.control.stand_ins, record),
             )
             for record in self.registry.records_up()
             if record.authority and (address := self.registry.address_of(record.node_id))

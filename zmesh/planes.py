@@ -58,7 +58,7 @@ class AuthorityHolder(NamedTuple):
 
     address: str  # "tcp://HOST:PORT"
     is_founding: bool  # it has the founding key, not only a share in the authority
-    stand_ins: Callable[[], Awaitable[Sequence[str]]] | None = None  # see ``Control``, if it has relays
+    stand_ins: Callable[[], Awaitable[Sequence[str]]] | None = None  # of ``Control``, if there is no direct way
 
 
 class NodeCredentials(Protocol):

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -165,7 +166,7 @@ def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: p
 class Member:
     """The running node of an enrolled machine, as far as its certificate is concerned."""
 
-    def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int) -> None:
+    def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int, stand_ins=None) -> None:
         keys, issued_ms = NodeKeys.generate(), now_ms() - days_old * DAY_MS
         invitation = parse_join_string(
             mesh.authority.create_invitation(issued_ms, HOUR_MS, [f"tcp://127.0.0.1:{free_port()}"])
@@ -175,7 +176,7 @@ class Member:
         self.keystore.save_enrolled(open_answer(invitation, keys, answer, now_ms()))
         self.claim = self.keystore.claim("laptop", client=False, now_ms=now_ms())
         self.incidents: list[str] = []
-        holder = AuthorityHolder(f"tcp://127.0.0.1:{founder.port}", is_founding=True)
+        holder = AuthorityHolder(f"tcp://127.0.0.1:{founder.port}", is_founding=True, stand_ins=stand_ins)
         self.has_met_founder = True
         self.renewal = CertificateRenewal(
             self.keystore,
@@ -200,6 +201,17 @@ def test_a_member_is_certified_anew_once_half_of_its_certificates_life_is_over(
     member = Member(mesh, founder, tmp_path / "laptop", days_old)
     assert member.days_left() == days_left
     assert member.incidents == []
+
+
+def test_a_holder_that_cannot_be_dialled_renews_through_its_relay(mesh: Mesh, tmp_path: Path) -> None:
+    with (
+        Node(mesh.identity("a"), authority=mesh.authority, hosts=("127.0.0.2",), machine="a") as hidden,
+        Node(mesh.identity("server"), machine="server") as server,
+    ):
+        hidden.dial(server)
+        wait_until_all_see_all(hidden, server)
+        stand_ins = partial(server.plane.stand_ins, hidden.plane.loop.members.record)
+        assert Member(mesh, server, tmp_path / "laptop", 200, stand_ins).days_left() == 365
 
 
 @in_loop

@@ -107,6 +107,13 @@ def test_members_are_remembered_and_read_again(case: Case, tmp_path: Path) -> No
     assert sorted(again.lines()) == [_address(1), _address(2)]  # alone at its end as well: nothing is forgotten
 
 
+def test_the_address_of_a_relayed_member_is_not_remembered(case: Case) -> None:
+    case.joined("n1")
+    case.registry._apply(MemberEvent(MemberEventKind.JOINED, _record("laptop")), "192.168.1.2", "", relay="n1")
+    asyncio.run(_one_life(case))
+    assert case.lines() == [_address(1)]
+
+
 def test_who_has_gone_makes_room_for_who_is_there(case: Case) -> None:
     case.joined(*(f"n{number}" for number in range(MAX_REMEMBERED)))
     asyncio.run(_one_life(case))

@@ -473,8 +473,8 @@ class CertificateRenewal:
             if machine is None:
                 return
             for holder in holders:
-                addresses = (holder.address, *(await holder.stand_ins() if holder.stand_ins else ()))
-                if await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set):
+                addresses = await holder.stand_ins() if holder.stand_ins else (holder.address,)
+                if addresses and await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set):
                     return
         except KeystoreError as error:
             self._report_failure(str(error), has_expired=False)
