@@ -274,8 +274,11 @@ def members(network: AgentNetwork) -> list[Finding]:
     advice = (
         "check that its machine is on and its node runs; if so, type 'zmesh doctor' there too, and look for a firewall"
     )
+    reasons = {problem.source: problem.reason for problem in _without_way(network)}
     findings = [
-        Finding(False, f"{node.node_id} is {node.status.value}, last {node_way(node)}", advice)
+        Finding(
+            False, f"{node.node_id} is {node.status.value}, last {node_way(node)}", reasons.get(node.node_id, advice)
+        )
         for node in others
         if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
     ]
@@ -285,7 +288,7 @@ def members(network: AgentNetwork) -> list[Finding]:
     if there:
         where = ", but none on another machine" if len(local) == len(up) else ""
         findings.insert(0, Finding(True, f"this node sees {there} other{'s' if there > 1 else ''}{where}"))
-    elif not findings and not _without_way(network):
+    elif not (findings or reasons or network.info().relays):
         addresses = " or ".join(
             [node_address(node) for node in others if node.node_id in local and "127.0.0." not in node.address]
             or network.info().addresses
@@ -387,12 +390,17 @@ def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -
 
 
 def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[Finding]:
-    """Name all members that need an update, because some node can only be reached through a relay."""
-    relayed = [node.node_id for node in nodes if node.relays and node.status is not NodeStatus.DISCONNECTED]
-    if not (relayed and outdated):
-        return []
-    text = f"members with an earlier version of zmesh cannot use the relays of {_some(relayed)}"
-    return [Finding(False, text, f"update {', '.join(outdated)}")]
+    """Name this node's relays if all are gone, and all members that need an update because any node has relays."""
+    there = {node.node_id: node for node in nodes if node.status is not NodeStatus.DISCONNECTED}
+    findings = [
+        Finding(False, f"this node's relay, {' or '.join(node.relays)}, is gone", "start it, or check the way to it")
+        for node in nodes
+        if node.is_self and node.relays and there.keys().isdisjoint(node.relays)
+    ]
+    if outdated and (relayed := [name for name, node in there.items() if node.relays]):
+        text = f"members with an earlier version of zmesh cannot use the relays of {_some(relayed)}"
+        findings.append(Finding(False, text, f"update {', '.join(outdated)}"))
+    return findings
 
 
 def _some(names: Sequence[str]) -> str:

@@ -856,7 +856,7 @@ class AgentNetwork:
         """
         check_seconds(timeout_s=timeout_s)
         node = await self._own_with_news()
-        return await check_dialling(node.record, node.registry.records_up(), node.control, timeout_s)
+        return await check_dialling(node.record, node.registry._records_here(), node.control, timeout_s)
 
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
         """Ask a nearby mesh for a join string, which makes this machine a member (``NetworkConfig(join=...)``).

@@ -606,18 +606,19 @@ class Node:
             dial=self.control.dial,
             look=self._dial_neighbours,
             incidents=self._incidents,
-            awaited=lambda: self.control.awaited() | {problem.source for problem in self._not_dialled()},
+            awaited=lambda: self.control.awaited() | self._half_connected(),
             has_bootstrap=has_bootstrap,
             news=self.plane.runtime.alarms.news(),
         )
 
-    def _not_dialled(self) -> list[Incident]:
-        """Of the peers that answer this node, and have no way back."""
-        return [problem for problem in self._planes.problems() if problem.kind == IncidentKind.NOT_DIALLED]
+    def _half_connected(self) -> set[str]:
+        """The peers that were found, but with connections in only one direction."""
+        kinds = (IncidentKind.NOT_DIALLED, IncidentKind.ONE_SIDED)
+        return {problem.source for problem in self._planes.problems() if problem.kind in kinds}
 
     def why_not_dialled(self) -> str:
-        """The cause and the remedy for one such peer, or ""."""
-        return next((problem.reason for problem in self._not_dialled()), "")
+        """The cause and the remedy if a peer answers this node and has no way back; else ""."""
+        return next((each.reason for each in self._planes.problems() if each.kind == IncidentKind.NOT_DIALLED), "")
 
     def _dial_neighbours(self) -> None:
         """Connect to the other nodes of this key directory. They run on this machine, and need no discovery."""

@@ -45,6 +45,12 @@ def test_errors_say_that_nobody_else_is_there() -> None:
     asyncio.run(wait())
 
 
+def test_errors_say_why_a_peer_has_no_way_to_this_node() -> None:
+    registry = Registry(lambda node_id: None, lambda: 0, why_not_dialled=lambda: "server cannot dial back")
+    with pytest.raises(UnknownAgent, match=r"known: none; server cannot dial back$"):
+        registry.capable("echo")
+
+
 def test_what_no_agent_can_match_is_refused_at_once() -> None:
     async def ask() -> None:
         registry, echo = alone(), Capability("echo")

@@ -36,6 +36,8 @@ from tests.tools.programs import (
     statuses,
     through_door,
 )
+from zmesh.model import now_ms
+from zmesh.security import Keystore
 
 
 @pytest.fixture
@@ -153,6 +155,16 @@ def test_invite_makes_a_join_string_that_works(node: NodeHere, tmp_path: Path) -
     other = tmp_path / "other"
     with node_here(other, "--name", "other", "--join", invited.stdout.decode().strip()) as joiner:
         assert joiner.event("node_joined")["node"]["node_id"] == "desk"
+
+
+def test_invite_on_a_relayed_machine_names_the_member_that_can_be_dialled(tmp_path: Path) -> None:
+    run_here("zmesh", "init", home=tmp_path)
+    claim = Keystore(tmp_path, "default").claim("laptop", client=False, now_ms=now_ms())
+    claim.announce(["tcp://127.0.0.1:7650"], ["server/2"])
+    invited = run_here("zmesh", "invite", "--json", home=tmp_path)
+    claim.release()
+    (made,) = objects(invited.stdout)
+    assert "'zmesh authority give server' here" in made["warnings"][0]
 
 
 def test_invite_needs_a_node_to_ask_or_its_address(tmp_path: Path) -> None:

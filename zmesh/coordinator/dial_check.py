@@ -24,9 +24,11 @@ class DialCheck(Struct, frozen=True, kw_only=True):
     outdated: tuple[str, ...]  # all members of other machines whose version can neither be asked nor use a relay
 
 
-async def check_dialling(own: NodeRecord, up: Sequence[NodeRecord], control: Control, timeout_s: float) -> DialCheck:
+async def check_dialling(
+    own: NodeRecord, members: Sequence[NodeRecord], control: Control, timeout_s: float
+) -> DialCheck:
     """This node's relays are asked first, since they are likely to be outside its network."""
-    others = [record for record in up if record.machine != own.machine and not record.client]
+    others = [record for record in members if record.machine != own.machine and not record.client]
     relays = [via.relay for via in own.via]
     able = [record for record in others if record.relay_part != RelayPart.UNKNOWN]
     of_machine: dict[str, str] = {}

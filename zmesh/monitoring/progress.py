@@ -146,6 +146,8 @@ class FeedWatch:
 
     def look(self, now: float) -> float:
         stalled = self._stalled_peers()
+        if stalled:  # of the others, no heartbeats arrive either
+            stalled = {each.node_id: None for each in self._registry.records_up() if each.node_id in stalled}
         for node_id in stalled:
             self._gaps.setdefault(node_id, _Gaps())
         for node_id, gaps in list(self._gaps.items()):
