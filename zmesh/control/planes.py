@@ -474,7 +474,9 @@ class CertificateRenewal:
                 return
             for holder in holders:
                 addresses = await holder.stand_ins() if holder.stand_ins else (holder.address,)
-                if addresses and await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set):
+                if not addresses:
+                    continue
+                if await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set):
                     return
         except KeystoreError as error:
             self._report_failure(str(error), has_expired=False)
