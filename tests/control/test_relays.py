@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tests.control.mesh import Mesh, Node, wait_for, wait_until_all_see_all, wait_until_heard
 from zmesh.control.connections import client_socket
+from zmesh.control.direct import DirectChecks, Finding
 from zmesh.core.introduction import Asking
 from zmesh.core.membership.messages import NodeRecord, RelayPart, Via, addresses_of, contact_of, relays_of
 from zmesh.transport.relay.pipes import Pipes
@@ -103,6 +104,21 @@ def test_two_hidden_nodes_that_have_a_view_of_their_own_join_a_server(start):
     wait_until_all_see_all(server, one, other)
     wait_for(lambda: relays(one) == relays(other) == ["server"], "both have the relay")
     assert not one.last("other").way.relay
+
+
+def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(start, monkeypatch):
+    server, busy = start("server"), start("busy")
+    busy.dial(server)
+    wait_until_all_see_all(server, busy)
+
+    def too_slow(_checks, _contact, _wait_s, done):
+        done(Finding(None, "no answer", may_be_busy=True))
+        return True
+
+    monkeypatch.setattr(DirectChecks, "check", too_slow)
+    answers, request = queue.SimpleQueue(), replace(server.plane.loop.introductions.request(), asking=Asking.DIAL_BACK)
+    busy.plane.call(lambda loop: [loop.peer_reach.answer(request, answers.put) for _ in range(3)])
+    assert [answers.get(timeout=60).trouble for _ in range(3)] == [None, None, "no answer"]
 
 
 def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(start):

@@ -38,6 +38,7 @@ class Finding(Struct, frozen=True):
 
     address: Address | None
     trouble: str = ""
+    may_be_busy: bool = False  # something has accepted a connection there, and has not answered in time
 
 
 class _Check(Struct, eq=False):
@@ -182,8 +183,9 @@ class DirectChecks:
         self._close(check)
         troubles = [f"at {endpoint_of(*each)} {trouble}" for each, trouble in check.troubles.items() if trouble]
         trouble = ", ".join(troubles[:SHOWN]) or "it announces no address"
+        may_be_busy = Failure.SILENT.value in check.troubles.values()
         for done in check.callbacks:
-            done(Finding(None, trouble) if address is None else Finding(address))
+            done(Finding(None, trouble, may_be_busy) if address is None else Finding(address))
 
     def _close(self, check: _Check) -> None:
         del self._checks[check.contact.node_id]

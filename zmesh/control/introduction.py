@@ -137,7 +137,7 @@ class IntroductionServer:
 
         ``answer_question`` gets an accepted request that asks something, and a callback for the answer.
         """
-        self._answer_question = answer_question
+        self._answer_question, self._is_handling = answer_question, False
         self._rulings = rulings
         self._members = members
         self._waiting: list[_WaitingRequest] = []
@@ -155,6 +155,13 @@ class IntroductionServer:
 
     def handle(self) -> None:
         """Answer the waiting messages."""
+        self._is_handling = True
+        try:
+            self._answer_waiting()
+        finally:
+            self._is_handling = False
+
+    def _answer_waiting(self) -> None:
         while has_input(self._router):
             frames = self._router.recv_multipart(copy=False)
             source = str(frames[-1].get("Peer-Address")).removeprefix("::ffff:")  # as in ``ZapHandler``
@@ -239,7 +246,8 @@ class IntroductionServer:
 
     def _send_late(self, routing_id: bytes, welcome: Welcome, dial_back: DialBack) -> None:
         self._send(routing_id, encode_answer(replace(welcome, dial_back=dial_back)))
-        self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
+        if not self._is_handling:
+            self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
 
     def _lacking(self, digest: int) -> tuple[bytes, ...]:
         """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""

@@ -24,6 +24,7 @@ from zmesh.core.backoff import Backoff
 from zmesh.core.introduction import MAX_DETAIL, MAX_HINTS, Asking, DialBack, IntroductionRequest, Welcome
 from zmesh.core.membership.messages import Contact, NodeRecord, RelayPart, Via, contact_of, relays_of
 from zmesh.core.relays import Announce, Ask, HangUp, Hold, Reconnect, RelayChoice, RelayEffect, Unreached
+from zmesh.discovery.addresses import usable_addresses
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentKind, IncidentLog
 from zmesh.model import now_ms
@@ -80,6 +81,8 @@ class OwnReach:
         self._questions: list[_Question] = []
         self._watched: dict[str, tuple[float, int, Contact]] = {}  # when to look whether it was heard since that time
         self._unheard: dict[str, tuple[int, Contact]] = {}  # those of them that were not, and are no members here
+        # A node that joins from behind a NAT, and announces no other address, need not wait until dialling it fails.
+        self._in_a_hurry = ""  # the peer that is then asked to relay
         self._known_relays: set[str] = set()  # that relay for other members, and were asked or are about to be
 
     def awaited(self) -> set[str]:
@@ -97,6 +100,8 @@ class OwnReach:
             wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.slowness
             wait_s += self._members.machine.interval_s if contact.node_id in view.members else 0.0
             self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
+            if is_behind_nat and len(view) == 1 and set(own.hosts) <= set(usable_addresses()):
+                self._in_a_hurry = contact.node_id
 
     def record_came(self, record: NodeRecord) -> None:
         """Handle the record of a member. Its relays may be unable to dial this node too."""
@@ -152,6 +157,9 @@ class OwnReach:
                 if self._members.heard_ms.get(node_id, 0) < since_ms:
                     if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
                         self._unheard[node_id] = since_ms, contact
+                    if node_id == self._in_a_hurry:
+                        self._in_a_hurry = ""
+                        self._do(self._choice.follow(now, contact))
                     self._do(self._choice.doubt(now, contact))
         for question in self._questions[:]:
             if not question.dial and now - question.since < UNCONNECTED_S * self._settings.slowness:
@@ -289,6 +297,7 @@ def relaying(members: Members) -> Iterator[NodeRecord]:
 LOOK_AGAIN: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
 CONNECT_S: Final = 2.5  # for a connection of such a look: nobody waits for it, and a first packet may be lost
 SETTLE_S: Final = 5.0  # for a node that cannot be dialled to find a relay, before that is reported
+BUSY_TIMES: Final = 3  # then it is no busy node, but a proxy that accepts every connection
 MAX_UNREACHED: Final = 256
 
 
@@ -312,6 +321,7 @@ class PeerReach:
         self._looks: dict[str, tuple[float, int]] = {}  # by relayed node: the next look, and the number of looks
         self._unreached: dict[str, tuple[float, Contact]] = {}  # nodes that were told so, and since when
         self._troubles: dict[str, tuple[int, str]] = {}  # the last nodes that were told so: incarnation, and why
+        self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
         self._offset = 0  # of this node's port for relaying, once it is open
 
     def answer(self, request: IntroductionRequest, reply: Callable[[DialBack], None]) -> None:
@@ -322,6 +332,11 @@ class PeerReach:
             return
 
         def checked(finding: Finding) -> None:
+            times = self._busy.pop(contact.node_id, 0) + 1
+            if finding.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:
+                self._busy[contact.node_id] = times
+                reply(DialBack(offers_relay=offers))
+                return
             if finding.trouble and len(self._unreached) < MAX_UNREACHED:
                 self._unreached.setdefault(contact.node_id, (self._clock(), contact))
             self._troubles.pop(contact.node_id, None)

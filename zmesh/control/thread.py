@@ -446,7 +446,7 @@ class ControlLoop:
             lost=lambda node_id: self.introductions.lost(node_id),
             at_the_door=lambda: self.listeners[0].connections,
             record_came=lambda record: self.own_reach.record_came(record),
-            why_not_dialled=lambda contact: self._peer_reach.why_not_dialled(contact),
+            why_not_dialled=lambda contact: self.peer_reach.why_not_dialled(contact),
         )
         self.introductions = Introductions(
             context=context,
@@ -461,7 +461,7 @@ class ControlLoop:
             clock=time.monotonic,
             relays=relays,
             welcomed=lambda welcome: self.own_reach.welcomed(welcome),
-            look=lambda contact: self._peer_reach.look(contact),
+            look=lambda contact: self.peer_reach.look(contact),
             is_informed=is_informed,
         )
         self._add_reach(context, identity, timings, relays, random)
@@ -475,7 +475,7 @@ class ControlLoop:
             self.introductions.accept,
             rulings,
             lambda: self.members.view.members,
-            self._peer_reach.answer,
+            self.peer_reach.answer,
         )
         # Of the four ports, only connections to the control port show whether a node is alive.
         closed = (_ignore, self.members.connection_closed, _ignore, _ignore)
@@ -523,7 +523,7 @@ class ControlLoop:
             clock=time.monotonic,
             announce=self._announce_relays,
         )
-        self._peer_reach = PeerReach(
+        self.peer_reach = PeerReach(
             members=self.members,
             links=self.links,
             introductions=self.introductions,
@@ -680,7 +680,7 @@ class ControlLoop:
         self._review_at, is_hidden = now + REVIEW_INTERVAL_S, False
         if self.members.next_deadline() is not None:
             self.members.review(now)
-            self._peer_reach.review(now)
+            self.peer_reach.review(now)
             is_hidden = self.own_reach.review(now)
         self.zap.review()
         are_all_up = self.links.review()

@@ -124,7 +124,7 @@ class RelayChoice:
         return self._take()
 
     def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
-        """Use the relay of another node of this machine, without waiting for a complaint."""
+        """Use this relay without waiting for a complaint, since one is sure to come."""
         if not self._relays:
             self._ask(now, relay, Asking.RELAY)
         return self._take()
