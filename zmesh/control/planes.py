@@ -476,7 +476,8 @@ class CertificateRenewal:
                 addresses = await holder.stand_ins() if holder.stand_ins else (holder.address,)
                 if not addresses:
                     continue
-                if await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set):
+                is_renewed = await in_thread(self._renew_at, addresses, machine, now, abandoned.is_set)
+                if is_renewed:
                     return
         except KeystoreError as error:
             self._report_failure(str(error), has_expired=False)
