@@ -53,6 +53,14 @@ def test_after_a_failed_sync_the_next_commit_stands_in_its_place(host: Host) -> 
     assert CommitLog(host, "log").records == [["b"]]
 
 
+def test_what_follows_a_flush_at_the_same_instant_is_written_once(host: Host) -> None:
+    log = CommitLog(host, "log")
+    log.submit([["a"]], lambda _: None)
+    log.flush()
+    assert commit(log, host, "b") == {"b": True}
+    assert CommitLog(host, "log").records == [["a"], ["b"]]
+
+
 def test_a_disk_that_cannot_be_read_is_an_error_of_the_journal(host: Host) -> None:
     host.disk.conditions.read_error = 1.0
     with pytest.raises(JournalError, match="could not be read: log on a"):

@@ -139,7 +139,9 @@ class CommitLog:
         self._host.after(0.0, self._write_group)
 
     def _write_group(self) -> None:
-        if not self._group or (self.crash is not None and self.crash.comes(0)) or not self._append():
+        if not self._group or self._is_written:  # the group that this call was meant for has been flushed
+            return
+        if (self.crash is not None and self.crash.comes(0)) or not self._append():
             return
         if self.crash is None or not self.crash.comes(1):
             self._host.after(self._chance.uniform(*WRITE_S), self._sync)
