@@ -10,7 +10,7 @@ import pytest
 
 from zmesh.config import NetworkConfig
 from zmesh.control.planes import KeystoreCredentials, take_identity
-from zmesh.coordinator.coordinator import DIALLED_AT_ONCE, LOOK_INTERVAL_S, MAX_REMEMBERED, PeerCache
+from zmesh.coordinator.coordinator import DIALLED_AT_ONCE, LOOK_INTERVAL_S, MAX_REMEMBERED, SAVE_INTERVAL_S, PeerCache
 from zmesh.core.membership.messages import MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError
 from zmesh.incidents import Incident, IncidentLog
@@ -30,8 +30,9 @@ def _tell(registry: Registry, name: str, kind: MemberEventKind, host: str, *, cl
 class Case:
     """One node with its directory and its registry, and what it dials and reports."""
 
-    def __init__(self, home: Path, *, has_bootstrap: bool = False) -> None:
-        self.credentials: KeystoreCredentials = take_identity(NetworkConfig(home=home, mesh="lab", node_id="self"))
+    def __init__(self, home: Path, *, has_bootstrap: bool = False, invited_at: tuple[str, ...] = ()) -> None:
+        taken = take_identity(NetworkConfig(home=home, mesh="lab", node_id="self"))
+        self.credentials = KeystoreCredentials(taken.keystore, taken.claim, invited_at)
         self.file = home / "lab" / "nodes" / "self" / "addresses"
         self.registry = Registry(lambda name: None, now_ms)
         self.registry._add_self(_record("self"), "10.0.0.1", "")
@@ -105,6 +106,19 @@ def test_members_are_remembered_and_read_again(case: Case, tmp_path: Path) -> No
     assert again.reports == []
     again.credentials.release()
     assert sorted(again.lines()) == [_address(1), _address(2)]  # alone at its end as well: nothing is forgotten
+
+
+def test_the_addresses_of_a_join_string_are_stored_at_once(tmp_path: Path) -> None:
+    case = Case(tmp_path, invited_at=(_address(1),))
+
+    async def life() -> None:
+        case.peer_cache.start()
+        await asyncio.sleep(SAVE_INTERVAL_S / 2)
+        assert case.lines() == [_address(1)]
+        await case.peer_cache.stop()
+
+    direct(World(0), life())
+    case.credentials.release()
 
 
 def test_the_address_of_a_relayed_member_is_not_remembered(case: Case) -> None:

@@ -353,6 +353,8 @@ class PeerCache:
             await self._save()
 
     async def _run(self) -> None:
+        if not self._remembered and self._credentials.addresses:  # after a crash, nobody has the join string any more
+            await finished(self._save())
         while True:
             for _ in range(int(SAVE_INTERVAL_S / LOOK_INTERVAL_S)):
                 if self._registry.is_alone:
