@@ -106,6 +106,11 @@ def test_throughput(rows_of: Any) -> None:
     assert ratios_in(rows_of("throughput.py", "--case", "policy/64", "--scale", 0.001), "messages_per_second")
 
 
+@pytest.mark.usefixtures("internet")
+def test_relay(rows_of: Any) -> None:
+    assert ratios_in(rows_of("relay.py", "--case", "its-relay", "--scale", 0.001), "p50_us") == {"relayed / direct"}
+
+
 @pytest.mark.slow
 def test_camera(rows_of: Any) -> None:
     rows = rows_of("newest.py", "--case", "awaits", "--scale", 0.04)
