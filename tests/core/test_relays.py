@@ -144,6 +144,15 @@ def test_a_node_without_a_line_learns_soon_of_a_relay_that_has_started():
     assert laptop.relays == ["new"]
 
 
+def test_a_node_whose_lines_have_all_ended_turns_to_a_complainer_that_is_no_member_any_more():
+    laptop = Laptop("a", "b", "c")
+    laptop.doubt("a", "b", "c")
+    laptop.wait(20)
+    laptop.dead, laptop.members = set(laptop.relays), {"laptop"}
+    laptop.wait(1)
+    assert laptop.relays == ["c"]
+
+
 def test_a_revoked_relay_is_given_up_even_if_it_is_the_last():
     laptop = Laptop("server")
     laptop.doubt("server")

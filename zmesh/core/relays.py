@@ -6,6 +6,7 @@ relays that it can reach. This node then keeps a line to one that serves each co
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
@@ -110,7 +111,7 @@ class RelayChoice:
 
     @property
     def wants_reserve(self) -> bool:
-        return 0 < len(self._up()) < WANTED_LINES
+        return bool(self._relays) and len(self._up()) < WANTED_LINES
 
     def awaited(self, now: float) -> set[str]:
         """The relays whose first line may be there in a moment. Safe on any thread."""
@@ -197,8 +198,11 @@ class RelayChoice:
                 relay.ask_at = now + DOWN_S * self._slowness
                 self._open[node_id] = ask = Ask(relay.contact, Asking.RELAY)
                 self._effects.append(ask)
-        if self._relays and len(up) < WANTED_LINES:
-            for contact in candidates:
+        if self.wants_reserve:
+            # Without a line this node soon has no members, but those that have offered lately may still be there.
+            lately = [each for each in self._complaints.values() if now - each.at < STALE_S * self._slowness]
+            offered = [each.contact for each in lately if each.answer.offers_relay and not up]
+            for contact in itertools.chain(candidates, offered):
                 if contact.node_id not in self._relays and self._ask(now, contact, Asking.DIAL_BACK):
                     break
         if members:
@@ -218,7 +222,8 @@ class RelayChoice:
     def _ask(self, now: float, contact: Contact, asking: Asking) -> bool:
         key = f"{asking.value} {contact.node_id}"
         ask_at, times = self._asked.get(key, (now, 0))
-        if ask_at > now or contact.node_id in self._open or len(self._open) >= MAX_QUESTIONS:
+        questions = len(self._open.keys() - self._relays.keys())  # a frozen relay keeps its question open
+        if ask_at > now or contact.node_id in self._open or questions >= MAX_QUESTIONS:
             return False
         if len(self._asked) >= MAX_REMEMBERED:
             del self._asked[next(iter(self._asked))]
