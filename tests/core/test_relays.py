@@ -146,9 +146,12 @@ def test_a_node_without_a_line_learns_soon_of_a_relay_that_has_started():
 
 def test_a_node_whose_lines_have_all_ended_turns_to_a_complainer_that_is_no_member_any_more():
     laptop = Laptop("a", "b", "c")
-    laptop.doubt("a", "b", "c")
+    laptop.doubt("a", "b")
+    laptop.hints["c"] = ["a"]
+    laptop.doubt("c")
     laptop.wait(20)
-    laptop.dead, laptop.members = set(laptop.relays), {"laptop"}
+    assert laptop.relays == ["a", "b"]
+    laptop.dead, laptop.members = {"a", "b"}, {"laptop"}
     laptop.wait(1)
     assert laptop.relays == ["c"]
 

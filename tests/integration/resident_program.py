@@ -105,7 +105,7 @@ class Orders:
         return self._network.invite()
 
     async def revoke(self, node_id: str) -> None:
-        await self._network.revoke(node_id)
+        await self._network.revoke(node_id, timeout_s=TRY_S)  # a node that loses its relay cannot confirm it
 
     async def addresses(self) -> tuple[str, ...]:
         return self._network.info().addresses

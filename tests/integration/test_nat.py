@@ -217,7 +217,7 @@ def test_a_member_that_declines_or_is_revoked_does_not_relay(internet: Internet,
     server.sees(laptop, relay="spare")
     server("revoke", "spare")
     laptop.sees(laptop, relays=[])
-    is_gone(laptop, seen_by=server)
+    soon(lambda: any(kind == "not_dialled" for kind, *_ in laptop("problems")), lambda: laptop("problems"))
 
 
 def test_a_released_node_goes_on_beside_a_hidden_one(

@@ -35,9 +35,9 @@ IPV4_WILDCARDS = frozenset({"0.0.0.0"})
 WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
 ROUTABLE_IPV4, ROUTABLE_IPV6, SELF_ASSIGNED_IPV4, LINK_LOCAL_IPV6, LOOPBACK = range(5)
 
-_WATCH_INTERVAL_S = 2.0  # reading the interface list takes about 0.2 ms
+_WATCH_INTERVAL_S = 1.0  # a laptop that has changed its network is away for so long; a reading takes about 0.2 ms
 _SETTLE_SHARE = 0.1  # of that interval: a link and its addresses change one after the other
-_QUIET_INTERVALS = 60  # between two readings without a notice, since a sandbox may accept the question and never answer
+_QUIET_INTERVALS = 120  # between two readings without a notice: a sandbox may accept the question and never answer
 MAX_KNOWN = 1024  # announcements of one kind that are stored
 OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")  # names of interfaces
 MAX_HOST_LENGTH = 255
