@@ -300,10 +300,11 @@ class Port:
     def __init__(self):
         self.now, self.incidents, self.admitted, self.closed, self._events = 0.0, [], set(), [], []
         self.log = IncidentLog(self.incidents.append)
-        self.listener = ListenerMonitor(
-            self, 7650, self.log, self.admitted.__contains__, self.closed.append, lambda: self.now
-        )
         self._sockets = [socket.create_server(("127.0.0.1", 0))]
+        number = self._sockets[0].getsockname()[1]
+        self.listener = ListenerMonitor(
+            self, number, self.log, self.admitted.__contains__, self.closed.append, lambda: self.now
+        )
 
     def events(self):
         events, self._events = self._events, []

@@ -51,7 +51,9 @@ def test_a_connection_is_duplicated_and_tells_its_peer() -> None:
         with connection:
             assert connection.fileno() != client.fileno()
             assert connection.getpeername() == server.getsockname()
-        assert peer_address(client.fileno()) == "127.0.0.1"
+        with server.accept()[0] as accepted:
+            assert peer_address(accepted.fileno(), server.getsockname()[1]) == "127.0.0.1"
+        assert peer_address(client.fileno(), server.getsockname()[1]) == "", "it was opened here, and not accepted"
 
 
 def test_a_connection_is_shut_down_only_if_its_peer_is_still_the_same() -> None:
@@ -75,7 +77,7 @@ def test_a_number_that_is_no_connection_any_more_leaves_nothing_open(number: str
         looked_at = 1 << 20 if number == "nobody's" else descriptor
         before = os.listdir("/proc/self/fd")
         assert own_connection(looked_at) is None
-        assert peer_address(looked_at) == ""
+        assert peer_address(looked_at, 7650) == ""
         assert os.listdir("/proc/self/fd") == before
     finally:
         os.close(descriptor)

@@ -393,7 +393,7 @@ class ListenerMonitor:
         """Handle the events of the socket."""
         for event in self._monitor.events():
             if event.event == zmq.EVENT_ACCEPTED:
-                self._addresses[event.value] = peer_address(event.value)
+                self._addresses[event.value] = peer_address(event.value, self._port)
                 self._unproven.add(event.value)
             elif event.event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
                 # libzmq does not say which connection it was. So all connections in progress are cleared, and none is

@@ -272,14 +272,18 @@ class Connector:
             self._connect()
 
 
-def peer_address(descriptor: int) -> str:
-    """The address of the peer at this file descriptor of libzmq, or "" if it is closed by now."""
+def peer_address(descriptor: int, port: int) -> str:
+    """The address of the client that libzmq has accepted at this port, or "" if its connection is closed by now.
+
+    The descriptor may then belong to a connection that this node has opened, whose peer is not to be blamed.
+    """
     connection = own_connection(descriptor)
     if connection is None:
         return ""
     with connection:
         try:
-            return str(connection.getpeername()[0]).removeprefix("::ffff:")
+            is_accepted = connection.getsockname()[1] == port
+            return str(connection.getpeername()[0]).removeprefix("::ffff:") if is_accepted else ""
         except (OSError, IndexError):
             return ""
 
