@@ -294,7 +294,9 @@ def hidden_authority(relays: Sequence[str]) -> list[str]:
 def next_machine(join: str | None) -> list[str]:
     """The command for the next machine."""
     if join is None:
-        return ["run 'zmesh invite' on the machine that founded this mesh, and there 'zmesh-node --join STRING'"]
+        return [
+            "run 'zmesh invite' on the machine that founded this mesh, and 'zmesh-node --join STRING' on the new one"
+        ]
     minutes = f"{INVITATION_S / 60:.0f} minutes"
     return [f"zmesh-node --join {join}", f"(good once, within {minutes}; 'zmesh invite' prints another)"]
 

@@ -16,10 +16,11 @@ from tests.security.makers import DAY_MS, HOUR_MS, NOW, YEAR_MS, founded, identi
 from tests.transport.ends import StoppedClock, until
 from zmesh import InvitationError, NetworkConfig
 from zmesh.control import planes
+from zmesh.control.introduction import SPARE_AFTER_S, enrol
 from zmesh.control.planes import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRenewal, take_identity
 from zmesh.incidents import Incident, IncidentLog
 from zmesh.model import now_ms
-from zmesh.security import IdentityLock, Keystore
+from zmesh.security import IdentityLock, Keystore, NodeKeys, parse_join_string
 from zmesh.security.keys import FileLock
 from zmesh.security.keystore import GUARD
 
@@ -70,6 +71,19 @@ def test_who_is_no_member_does_not_start(keystore: Keystore, tmp_path: Path, mon
     with pytest.raises(InvitationError, match="this machine was not let in"):
         take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}")
     assert not (tmp_path / "home").exists()
+
+
+def test_a_server_that_does_not_know_its_public_address_is_asked_at_the_bootstrap_address(
+    keystore: Keystore, tmp_path: Path
+) -> None:
+    join = keystore.authority().create_invitation(now_ms(), HOUR_MS, (f"tcp://127.0.0.1:{free_port()}",))
+    with Node(identity_of(keystore, now_ms=now_ms()), authority=keystore.authority()) as node:
+        membership = take_identity(NetworkConfig(home=tmp_path / "a", join=join, bootstrap=f"127.0.0.1:{node.port}"))
+        membership.release()
+        assert membership.identity.mesh_id == keystore.authority().mesh_id
+        invitation, spare = parse_join_string(join), [f"127.0.0.1:{node.port}"]
+        with pytest.raises(InvitationError, match="was not let in within"):  # the refusal there has not ended it
+            enrol(invitation, "b", NodeKeys.generate(), SPARE_AFTER_S + 0.3, spare=spare)
 
 
 def test_a_machine_whose_clock_is_wrong_is_a_member_once_that_is_set(

@@ -15,7 +15,7 @@ import queue
 import random
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -787,6 +787,7 @@ class Introductions:
 POLL_MS: Final = 50  # how soon a resolved address is used, and an abandoned attempt ends
 PROBE_TIMEOUT_S: Final = 1.0  # a refusal takes one round trip; a longer silence is probably caused by a firewall
 NO_RULINGS: Final = 1  # the digest of a machine without any rulings
+SPARE_AFTER_S: Final = 0.5  # before further addresses are asked: another holder of the authority reports a refusal
 NOT_HERE: Final = ("no_authority",)  # after this answer, other addresses may still succeed
 
 
@@ -796,6 +797,7 @@ def enrol(
     keys: NodeKeys,
     timeout_s: float,
     is_abandoned: Callable[[], bool] = lambda: False,
+    spare: Sequence[str] = (),
 ) -> Enrolment:
     """Redeem an invitation. The result is verified, and ready for ``Keystore.save_enrolled``.
 
@@ -805,6 +807,9 @@ def enrol(
     This asks all addresses of the invitation at once. It blocks for up to ``timeout_s`` seconds, plus one second to
     find the cause of a failure, and ends early if ``is_abandoned`` becomes true. Raises ``InvitationError`` with the
     authority's reason, or with the failure at each address.
+
+    The ``spare`` addresses are asked if those are silent: a server in a cloud does not know its public address. They
+    may lead to other members, so a refusal there is not final.
     """
     request = make_request(invitation, name, keys)
     question = Enrol(
@@ -815,7 +820,7 @@ def enrol(
         request.proof,
         NO_RULINGS,
     )
-    answer = _ask(invitation, keys, question, timeout_s, is_abandoned)
+    answer = _ask(invitation, keys, question, timeout_s, is_abandoned, spare)
     return replace(open_answer(invitation, keys, EnrolAnswer(answer.sealed), None), rulings=answer.rulings)
 
 
@@ -831,12 +836,17 @@ def renew(
 
 
 def _ask(
-    mesh: Invitation, keys: NodeKeys, question: Enrol | Renew, timeout_s: float, is_abandoned: Callable[[], bool]
+    mesh: Invitation,
+    keys: NodeKeys,
+    question: Enrol | Renew,
+    timeout_s: float,
+    is_abandoned: Callable[[], bool],
+    spare: Sequence[str] = (),
 ) -> SealedEnrolment:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     attempt = _EnrolmentAttempt(context, mesh, keys, question)
     try:
-        answer = attempt.run(timeout_s, is_abandoned)
+        answer = attempt.run(timeout_s, is_abandoned, spare)
     finally:
         attempt.close()
         context.term()
@@ -858,6 +868,7 @@ class _EnrolmentAttempt:
         self._context = context
         self._invitation = invitation
         self._keys = keys
+        self._asked: list[str] = []
         self._frame = encode_introduction(question)
         self._poller = zmq.Poller()
         self._dealers: dict[zmq.Socket[bytes], str] = {}  # the address of the invitation that each one connects to
@@ -865,7 +876,7 @@ class _EnrolmentAttempt:
         self._resolver = Resolver()
         self._why: dict[str, str] = {}  # the cause of the failure at each address, if known
 
-    def run(self, timeout_s: float, is_abandoned: Callable[[], bool]) -> SealedEnrolment | None:
+    def run(self, timeout_s: float, is_abandoned: Callable[[], bool], spare: Sequence[str]) -> SealedEnrolment | None:
         """Return the sealed answer, or None if the attempt was abandoned. Raises ``InvitationError``."""
         for address in self._invitation.addresses:
             self._start(address)
@@ -873,6 +884,9 @@ class _EnrolmentAttempt:
         while (left_s := deadline - time.monotonic()) > 0:
             if is_abandoned():
                 return None
+            if spare and timeout_s - left_s >= SPARE_AFTER_S:
+                self._start_unknown(spare)
+                spare = ()
             while not self._found.empty():
                 self._connect(*self._found.get())
             for dealer, _ in self._poller.poll(min(POLL_MS, round(left_s * 1000) + 1)):
@@ -885,7 +899,13 @@ class _EnrolmentAttempt:
         for dealer in self._dealers:
             dealer.close(linger=0)
 
+    def _start_unknown(self, addresses: Sequence[str]) -> None:
+        for address in addresses:
+            if parse_peer_address(address) not in map(parse_peer_address, self._asked):
+                self._start(address)
+
     def _start(self, address: str) -> None:
+        self._asked.append(address)
         try:
             host, port = parse_peer_address(address)
         except ConfigurationError as error:
@@ -930,7 +950,7 @@ class _EnrolmentAttempt:
             return answer
         if isinstance(answer, Rejection) and answer.code == "revoked":
             raise RevokedKeys(answer.detail)
-        if isinstance(answer, Rejection) and answer.code not in NOT_HERE:
+        if isinstance(answer, Rejection) and answer.code not in NOT_HERE and address in self._invitation.addresses:
             raise InvitationError(answer.detail)
         if isinstance(answer, Rejection):
             self._why[address] = answer.detail
@@ -938,14 +958,14 @@ class _EnrolmentAttempt:
 
     def _failure(self, timeout_s: float) -> str:
         """Describe the failure at each address, and what to do."""
-        addresses = self._invitation.addresses
+        addresses = self._asked
         probes = {address: apart(partial(_probe, address)) for address in addresses if not self._why.get(address)}
         reasons = [self._why.get(address) or probes[address].result() for address in addresses]
         tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
         return (
             f"this machine was not let in within {timeout_s:g} s ({tried}): start `zmesh-node` on the machine that "
-            "made the join string, open its port in firewalls, or make a string with an address that this machine "
-            "can reach, by `zmesh invite --address tcp://HOST:PORT` there. If that machine is behind a NAT, as "
+            "made the join string, and open its port in firewalls. If it has another address from here, as a server "
+            "in a cloud has, start it with `--advertise HOST` and make a new string. If it is behind a NAT, as "
             "a laptop is, others cannot join by it: make the string on a member that can be dialled, after `zmesh "
             "authority give MEMBER`, or found the mesh on such a machine"
         )

@@ -692,10 +692,10 @@ def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_a
     name, keys = keystore.to_enrol(config.node_id)
     logger.info("asking %s to enrol this machine in the mesh %r", ", ".join(invitation.addresses), invitation.mesh)
     try:
-        enrolled = enrol(invitation, name, keys, ENROL_TIMEOUT_S, is_abandoned)
+        enrolled = enrol(invitation, name, keys, ENROL_TIMEOUT_S, is_abandoned, config.bootstrap)
     except RevokedKeys:
         logger.info("the keys of %s were revoked: it joins with new ones", name)
-        enrolled = enrol(invitation, name, NodeKeys.generate(), ENROL_TIMEOUT_S, is_abandoned)
+        enrolled = enrol(invitation, name, NodeKeys.generate(), ENROL_TIMEOUT_S, is_abandoned, config.bootstrap)
     keystore.save_enrolled(enrolled)
     _check_clock(invitation, enrolled)
     if config.node_id is not None and config.node_id != enrolled.name:
