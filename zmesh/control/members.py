@@ -307,6 +307,9 @@ class Members:
             self.plane_state.loads[sender] = message.loads
             if message.digest == self.machine.view.digest:
                 self._confirmed_ms = self.heard_ms[sender]
+            if message.wants_answer:
+                self.has_news = True
+                self._doubt_relay(sender)
         else:
             self.has_news = True
             if self._waits_in_crowd(sender, message):
@@ -620,8 +623,13 @@ class Members:
         route = self._links.route_of(to.node_id)
         if route is not None:
             self._probes.probe(to.node_id, route)
-        if route is not None and route.way.relay and len(relays_of(to)) > 1:  # it may be the relay that is silent
-            self._routes.doubt(to)
+        self._doubt_relay(to.node_id)
+
+    def _doubt_relay(self, node_id: str) -> None:
+        """One of two nodes does not hear the other. That may be the fault of a relay, so dial through all of them."""
+        route, member = self._links.route_of(node_id), self.machine.view.members.get(node_id)
+        if route is not None and route.way.relay and member is not None and len(relays_of(member.contact)) > 1:
+            self._routes.doubt(member.contact)
 
     def _member_changed(self, change: NotifyMember) -> None:
         kind, alive = change.kind, change.alive
