@@ -304,12 +304,7 @@ class Members:
             return
         self._outgoing.knows_us(sender)
         if type(message) is Heartbeat:
-            self.plane_state.loads[sender] = message.loads
-            if message.digest == self.machine.view.digest:
-                self._confirmed_ms = self.heard_ms[sender]
-            if message.wants_answer:
-                self.has_news = True
-                self._doubt_relay(sender)
+            self._note_heartbeat(sender, message)
         else:
             self.has_news = True
             if self._waits_in_crowd(sender, message):
@@ -317,6 +312,14 @@ class Members:
         if effects := self.machine.receive(self._clock(), sender, message):
             self.has_news = True
             self._do(effects)
+
+    def _note_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
+        self.plane_state.loads[sender] = heartbeat.loads
+        if heartbeat.digest == self.machine.view.digest:
+            self._confirmed_ms = self.heard_ms[sender]
+        if heartbeat.wants_answer:
+            self.has_news = True
+            self._doubt_relay(sender)
 
     def _waits_in_crowd(self, sender: str, message: MembershipMessage) -> bool:
         alive = message.alive if isinstance(message, Hello | ViewRequest) else None
