@@ -382,7 +382,10 @@ def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -
         if name in served and info.relays:
             findings.append(Finding(True, f"{text}, and reaches it through the relay of {' or '.join(info.relays)}"))
         else:
-            advice = "open this node's ports, or let a member that both can reach relay, with all its ten ports open"
+            advice = (
+                "open this node's ports, and give it --advertise HOST if others reach it at another address, as in a "
+                "cloud; or let a member that both can reach relay, with all its ten ports open"
+            )
             findings.append(Finding(False, text, advice))
     if check.unanswered:
         findings.append(Finding(None, f"{_some(check.unanswered)} did not say in time whether it can dial {own}"))

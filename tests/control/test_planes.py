@@ -81,6 +81,7 @@ def test_a_server_that_does_not_know_its_public_address_is_asked_at_the_bootstra
         membership = take_identity(NetworkConfig(home=tmp_path / "a", join=join, bootstrap=f"127.0.0.1:{node.port}"))
         membership.release()
         assert membership.identity.mesh_id == keystore.authority().mesh_id
+        assert f"127.0.0.1:{node.port}" in membership.addresses, "which are stored for the other programs here"
         invitation, spare = parse_join_string(join), [f"127.0.0.1:{node.port}"]
         with pytest.raises(InvitationError, match="was not let in within"):  # the refusal there has not ended it
             enrol(invitation, "b", NodeKeys.generate(), SPARE_AFTER_S + 0.3, spare=spare)

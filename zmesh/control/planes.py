@@ -654,7 +654,8 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
     if "node_id" in config.found_elsewhere and node_id in [node.node_id for node in keystore.running()]:
         node_id = None  # another node of this machine uses the same variable or file
     claim = keystore.claim(node_id, client=config.client, now_ms=now_ms())
-    return KeystoreCredentials(keystore, claim, invitation.addresses if invitation is not None else ())
+    joined_at = (*invitation.addresses, *config.bootstrap) if invitation is not None else ()
+    return KeystoreCredentials(keystore, claim, joined_at)
 
 
 @contextlib.contextmanager
