@@ -64,10 +64,6 @@ def _is_there(registry: Registry, node_id: str) -> bool:
     return bool(registry.incarnation_of(node_id)) and registry.is_alive(node_id)
 
 
-def _sends_heartbeats(registry: Registry, node_id: str) -> bool:
-    return any(record.node_id == node_id for record in registry.records_up())
-
-
 # -- links -------------------------------------------------------------------------------------------------------------
 
 STALLED_S: Final = 10.0  # twice as long as a connection takes to break and to be made anew
@@ -115,8 +111,8 @@ class LinkWatch:
         return link.sending.acked == stall.acked
 
     def _wait(self, node_id: str, stall: _Stall) -> None:
-        if not _sends_heartbeats(self._registry, node_id):
-            return
+        if all(record.node_id != node_id for record in self._registry.records_up()):
+            return  # it sends no heartbeats either
         stall.waited_s += LOOK_S
         if stall.waited_s >= self._limit_s:
             reason = (
@@ -149,7 +145,7 @@ class FeedWatch:
         self._gaps: dict[str, _Gaps] = {}
 
     def look(self, now: float) -> float:
-        stalled = [node_id for node_id in self._stalled_peers() if _sends_heartbeats(self._registry, node_id)]
+        stalled = self._stalled_peers()
         if stalled:  # of the others, no heartbeats arrive either
             stalled = {each.node_id: None for each in self._registry.records_up() if each.node_id in stalled}
         for node_id in stalled:
