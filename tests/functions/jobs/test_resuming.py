@@ -9,6 +9,7 @@ import zmesh
 from tests.subjects.jobs import JobsSubject
 from tests.testing.directed import directed
 from zmesh import JobState
+from zmesh.state.strong.client import StrongClient
 from zmesh.testing import Rule, draw_scenario, run_trial
 from zmesh.tools.commands import CommandContext
 from zmesh.tools.jobs import result as result_command
@@ -133,6 +134,24 @@ async def test_a_node_hands_its_job_over_between_two_steps(mesh, way):
         await b.leave()
         await a.call(a.network.set_maintenance, False)
         assert await store.call((await spawn(store, counting.count)).result) == ["a", "a", "a"]
+
+
+@directed
+async def test_a_drained_worker_is_not_listed_again_when_it_sees_its_own_end_early(mesh, monkeypatch):
+    revoke = StrongClient.revoke
+
+    async def answered_late(client, lease, timeout_s):
+        await revoke(client, lease, timeout_s)
+        await asyncio.sleep(0.5)
+
+    monkeypatch.setattr(StrongClient, "revoke", answered_late)
+    store, a = await nodes_of(mesh, "a")
+    await serve(a, Counting().count)
+    await asyncio.sleep(1.0)
+    assert [each.workers for each in await store.call(lambda: store.network.jobs.counts())] == [1]
+    assert not await a.call(a.network.drain)
+    await asyncio.sleep(2.0)
+    assert not any(each.workers for each in await store.call(lambda: store.network.jobs.counts()))
 
 
 @directed

@@ -60,7 +60,7 @@ class Worker:
         self._runs: dict[str, Run] = {}
         self._news, self._failed = asyncio.Event(), self._loop.create_future()
         self._lease, self._lost = 0, asyncio.Event()
-        self._is_leaving = False
+        self._is_leaving = self._has_left = False
         self._review_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -98,6 +98,7 @@ class Worker:
         await asyncio.gather(*runs, return_exceptions=True)
         if ending := [self._taken[job_id] for job_id, run in self._runs.items() if not run.is_settled]:
             await asyncio.wait(ending)
+        self._has_left = True
         if self._lease:
             with suppress(NetworkError):
                 await self._store.revoke(self._lease, self._ledger.timeout_s)
@@ -105,7 +106,7 @@ class Worker:
 
     def close(self) -> None:
         """Stop all runs without a word to the store. Their jobs are free when the lease has ended."""
-        self._is_leaving = True
+        self._is_leaving = self._has_left = True
         for run in self._runs.values():
             run.stop()
         for task in self._taken.values():
@@ -121,9 +122,12 @@ class Worker:
     async def _be_listed(self) -> None:
         """A lost lease stops no job: only the claim of another worker does."""
         store, keys = self._store, self._keys
-        while self._name.startswith(f"{self._processes.own()} "):
+        while self._name.startswith(f"{self._processes.own()} ") and not self._has_left:
             lost = self._lost = asyncio.Event()
             self._lease = (await patiently(partial(store.grant, LEASE_S, lost=lost.set))).lease_id
+            if self._has_left:  # meanwhile: a key under a lease that is renewed would keep its jobs for ever
+                store.held_leases.end_soon(self._lease)
+                break
             with suppress(LeaseGone):
                 entries = Put(keys.worker + self._name, b"", self._lease), Put(keys.entry, b"")
                 await patiently(store.transact, Txn((), entries))
@@ -133,7 +137,10 @@ class Worker:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(TRIM_S):
                             await lost.wait()
-            store.held_leases.end_soon(self._lease)
+            if self._lease:
+                store.held_leases.end_soon(self._lease)
+        if self._has_left:
+            await asyncio.Event().wait()  # until it is cancelled: a return would ask for a new worker
 
     def review(self) -> None:
         """End the leases of workers that are gone. Call this when nodes, the policy or ``is_well`` have changed."""
