@@ -189,6 +189,20 @@ def test_a_node_behind_a_firewall_is_named_with_its_ports(mesh: Mesh) -> None:
         assert f"b reaches this node, but does not answer at 127.0.0.2: open its ports {b.port} to" in incident.reason
 
 
+def test_a_node_that_has_just_said_goodbye_has_no_firewall(mesh: Mesh) -> None:
+    """The search at the private address of a relayed node may fail only then."""
+    with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
+        b.dial(a)
+        wait_until_all_see_all(a, b)
+        members = a.plane.loop.members
+        contact = members.view.members["b"].contact
+        b.stop(goodbye=True)
+        wait_for(lambda: a.kinds("b")[-1] == "left", "b has left")
+        a.stop(goodbye=False)
+        members.cannot_dial(contact)
+        assert a.incidents("one_sided") == []
+
+
 @pytest.mark.slow
 def test_a_firewall_is_named_also_after_its_node_was_taken_for_dead(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch

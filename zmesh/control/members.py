@@ -25,6 +25,7 @@ from zmesh.core.membership.messages import (
     Contact,
     Heartbeat,
     Hello,
+    Left,
     MemberEventKind,
     MembershipEffect,
     MembershipMessage,
@@ -450,9 +451,12 @@ class Members:
         self.cannot_dial(tried)
 
     def cannot_dial(self, contact: Contact) -> None:
-        """Report a node to which there is no way, if it is heard."""
+        """Report a node to which there is no way, if it is heard, and its last word was no goodbye."""
         node_id, first = contact.node_id, contact.introduction_port
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
+            return
+        gone = self.machine.state.gone.get(node_id)
+        if isinstance(gone, Left) and gone.incarnation >= contact.incarnation:
             return
         host = next((host for host, _ in addresses_of(contact)), "any address")
         reason = self._why_not_dialled(contact) or (
