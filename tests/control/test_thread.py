@@ -190,7 +190,7 @@ def test_a_node_behind_a_firewall_is_named_with_its_ports(mesh: Mesh) -> None:
 
 
 def test_a_node_that_has_just_said_goodbye_has_no_firewall(mesh: Mesh) -> None:
-    """The search at the private address of a relayed node may fail only then."""
+    """It was heard a moment ago, and its next start cannot be dialled until that has a relay."""
     with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
         b.dial(a)
         wait_until_all_see_all(a, b)
@@ -199,7 +199,7 @@ def test_a_node_that_has_just_said_goodbye_has_no_firewall(mesh: Mesh) -> None:
         b.stop(goodbye=True)
         wait_for(lambda: a.kinds("b")[-1] == "left", "b has left")
         a.stop(goodbye=False)
-        members.cannot_dial(contact)
+        members.cannot_dial(replace(contact, incarnation=contact.incarnation + 1))
         assert a.incidents("one_sided") == []
 
 

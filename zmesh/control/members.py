@@ -25,7 +25,6 @@ from zmesh.core.membership.messages import (
     Contact,
     Heartbeat,
     Hello,
-    Left,
     MemberEventKind,
     MembershipEffect,
     MembershipMessage,
@@ -210,6 +209,7 @@ class Members:
         )
         self._probes = PortProbes(reactor, clock, settings.probe_wait_s, self._port_probed)
         self._senders: dict[int, str] = {}  # the senders' names, by the file descriptors of their connections
+        self._goodbye_ms: dict[str, int] = {}  # when nodes have last left; forgotten with ``heard_ms``
         self.strangers: dict[str, float] = {}  # the times since when nodes have been admitted without being members
         self._forget_after_s = settings.forget_after_s
         self._returning: dict[str, float] = {}  # when frames from expelled names are accepted again
@@ -402,6 +402,7 @@ class Members:
             del self.strangers[node_id]
             self._routes.forget(node_id)
             self.allowed.forget(node_id)
+            self._goodbye_ms.pop(node_id, None)
             self.heard_ms.pop(node_id, None)
             self.plane_state.loads.pop(node_id, None)
 
@@ -451,12 +452,11 @@ class Members:
         self.cannot_dial(tried)
 
     def cannot_dial(self, contact: Contact) -> None:
-        """Report a node to which there is no way, if it is heard, and its last word was no goodbye."""
+        """Report a node to which there is no way, if it is heard, and not only by the last frames before a goodbye."""
         node_id, first = contact.node_id, contact.introduction_port
         if self.heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
-        gone = self.machine.state.gone.get(node_id)
-        if isinstance(gone, Left) and gone.incarnation >= contact.incarnation:
+        if self._goodbye_ms.get(node_id, 0) > now_ms() - 2 * HEARD_MS:  # its next start may have no relay yet
             return
         host = next((host for host, _ in addresses_of(contact)), "any address")
         reason = self._why_not_dialled(contact) or (
@@ -571,6 +571,7 @@ class Members:
         self._links.close(node_id, GOODBYE_LINGER_MS)
         self._routes.forget(node_id)
         self.strangers.pop(node_id, None)
+        self._goodbye_ms.pop(node_id, None)
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
         self._notify(ExpelledNotice(node_id, reason))
@@ -661,6 +662,8 @@ class Members:
             self.strangers[node_id] = self._clock()
             self._outgoing.knows_us(node_id)
             self._routes.lost(node_id)
+            if kind is MemberEventKind.LEFT:
+                self._goodbye_ms[node_id] = now_ms()
             if change.has_ended:
                 self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
             self._lost(node_id)
