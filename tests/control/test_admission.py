@@ -54,7 +54,7 @@ def pair(mesh: Mesh) -> Iterator[tuple[Node, Node]]:
 
 def see_clients_at(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """libzmq may close a connection before its address is read, and an unknown address is a source of its own."""
-    monkeypatch.setattr(admission, "peer_address", lambda descriptor: address)
+    monkeypatch.setattr(admission, "peer_address", lambda descriptor, port: address)
 
 
 @contextmanager
