@@ -122,7 +122,7 @@ class Worker:
     async def _be_listed(self) -> None:
         """A lost lease stops no job: only the claim of another worker does."""
         store, keys = self._store, self._keys
-        while self._name.startswith(f"{self._processes.own()} ") and not self._has_left:
+        while self._is_to_be_listed():
             lost = self._lost = asyncio.Event()
             self._lease = (await patiently(partial(store.grant, LEASE_S, lost=lost.set))).lease_id
             if self._has_left:  # meanwhile: a key under a lease that is renewed would keep its jobs for ever
@@ -141,6 +141,9 @@ class Worker:
                 store.held_leases.end_soon(self._lease)
         if self._has_left:
             await asyncio.Event().wait()  # until it is cancelled: a return would ask for a new worker
+
+    def _is_to_be_listed(self) -> bool:
+        return self._name.startswith(f"{self._processes.own()} ") and not self._has_left
 
     def review(self) -> None:
         """End the leases of workers that are gone. Call this when nodes, the policy or ``is_well`` have changed."""
