@@ -97,6 +97,7 @@ def test_every_path_in_pages_and_sources_exists() -> None:
 OPTIONS_OF_OTHERS = {
     *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
     *(
+        "--install",
         "--pid",
         "--timeout-keep-alive",
         "--file",

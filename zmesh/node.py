@@ -834,7 +834,10 @@ class Node:
     def _tell_neighbours(self) -> None:
         """Note in the key directory where this node is. Programs here may not reach an advertised address."""
         info = self.info()
-        inside = [endpoint_of(*self._planes.local_address)] if self.config.advertise else []
+        host, port = self._planes.local_address
+        # A node that listens at one address and announces another may be meant to be reached through a proxy.
+        is_needed = self.record.more_addresses or (self.config.advertise and host == "127.0.0.1")
+        inside = [endpoint_of(host, port)] if is_needed else []
         self.credentials.announce(tuple(dict.fromkeys((*info.addresses, *inside))), info.relays)
 
     def renumber(self, above: int) -> None:
