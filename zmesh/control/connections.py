@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from zmesh.control.admission import AllowList
 from zmesh.core.membership.messages import Contact, ProbeOutcome
 from zmesh.incidents import IncidentKind, IncidentLog
-from zmesh.interfaces import DIRECT, ControlAddress
+from zmesh.interfaces import DIRECT, ControlAddress, Way
 from zmesh.process.system import READABLE, WRITABLE, new_poll
 from zmesh.process.threads import apart
 from zmesh.security import Identity
@@ -531,6 +531,12 @@ class PeerRoutes:
         self._guessed[to.node_id] = to
         self._use(to, ControlAddress(host, to.introduction_port + 1, admitted.curve_public))
         return True
+
+    def try_relay(self, to: Contact, host: str, port: int, way: Way) -> None:
+        """Replace a relayed route from an earlier contact. The introduction that is under way may correct it."""
+        before, admitted = self.open_links.route_of(to.node_id), self.allowed.by_name(to.node_id)
+        if before is not None and before.way.relay and admitted is not None and self._found.get(to.node_id) != to:
+            self._use(to, ControlAddress(host, port + 1, admitted.curve_public, way))
 
     def unreached(self, node_id: str) -> None:
         """Handle a connection that broke or cannot be established: a guess may have been wrong."""

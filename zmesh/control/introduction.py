@@ -607,6 +607,7 @@ class Introductions:
         elif relays:
             addresses = [relayed_address(contact, via) for via in relays]
             self._look(contact)
+            self._members.try_relays(contact, [(*each, self._relays.way_to(each[0])) for each in addresses])
         self._do(self._dialler.dial_node(self._clock(), contact, addresses))
 
     def start_anew(self) -> None:

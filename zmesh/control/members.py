@@ -59,6 +59,7 @@ from zmesh.interfaces import (
     RenumberNotice,
     RolesNotice,
     SharedPlaneState,
+    Way,
 )
 from zmesh.model import now_ms
 from zmesh.process.alarms import earliest
@@ -439,6 +440,18 @@ class Members:
         self._incidents.end(IncidentKind.ONE_SIDED, source=contact.node_id)
         self._notices.settle(contact.node_id)
         self._meet(contact)
+
+    def try_relays(self, contact: Contact, ways: Sequence[tuple[str, int, Way]]) -> None:
+        """Let a member that was relayed before not wait for an introduction, which takes many round trips."""
+        member, own = self.view.members.get(contact.node_id), self.record.node_id
+        current = self._links.connected_route(contact.node_id)
+        if member is None or member.contact != contact or (current and current.host in [way[0] for way in ways]):
+            return
+        for host, port, way in ways:
+            relay = self._links.connected_route(way.relay)
+            if way.relay == own or (relay is not None and not relay.way.relay):
+                self._routes.try_relay(contact, host, port, way)
+                return
 
     def introduction_failed(self, node_id: str, reason: str) -> None:
         """Handle a node that has not answered at any of its addresses."""
