@@ -2,6 +2,7 @@
 
 import functools
 import importlib
+import os
 import selectors
 import socket
 import sys
@@ -19,6 +20,7 @@ MISSING = {
 }
 
 socket.socketpair = functools.partial(socket.socketpair, socket.AF_UNIX)  # Windows makes its pairs with TCP
+os.supports_dir_fd.clear()  # so that shutil takes the way that it takes on Windows
 for module in OWN_BUILDS.split():
     importlib.import_module(module)
 for module, names in MISSING.items():
