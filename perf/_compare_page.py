@@ -181,7 +181,7 @@ CASES = (
         "p50_us",
         64,
         500,
-        "What limits zmesh is some 90 calls of Python between a request and its answer, and an event loop at either "
+        "What limits zmesh is some 80 calls of Python between a request and its answer, and an event loop at either "
         "end: raw pyzmq, pynng, redis-py and eclipse-zenoh wait in blocking calls here, and do nothing else meanwhile.",
     ),
     Case(
