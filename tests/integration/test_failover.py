@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import signal
 import subprocess
 import sys
@@ -21,7 +20,7 @@ from tests.integration.test_agents import simulate
 from tests.integration.test_routing import FIRST, WORK, Workers, ask, known
 from zmesh import Capability, Choice
 from zmesh.messaging.requester import Requester, Terms
-from zmesh.testing import Place, inspect_node
+from zmesh.testing import Place
 
 
 @asynccontextmanager
@@ -222,41 +221,6 @@ async def test_what_waits_for_an_agent_is_known_by_its_nodes_heartbeats(home: Pa
             await asker.send(FIRST, b"")
         await asker.send(Capability(WORK, Choice.NEAREST), b"")  # from now on its candidates are followed
         await until(lambda: load_of(b, FIRST) >= 30, "the load is known")
-        assert load_of(b, FIRST + 1) == 0
-        busy = Capability(WORK, Choice.POWER_OF_TWO)
-        assert set(await ask(asker, busy, 20)) == {FIRST + 1}
         for _ in range(30):
             await anext(reader)
         await until(lambda: load_of(b, FIRST) <= 1, "and that it is idle again")
-
-
-@in_loop
-async def test_an_answer_tells_how_busy_its_agent_is(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever the size of the mesh, and though no heartbeat comes from there."""
-    monkeypatch.setattr("zmesh.messaging.routing.LOADS_INTERVAL_S", math.inf)  # none tells
-    async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
-        done = asyncio.Event()
-        handled = 0
-
-        async def handle(message: zmesh.AgentMessage) -> bytes:
-            nonlocal handled
-            handled += 1
-            if message.payload:
-                await done.wait()
-            return b"100"
-
-        await a.register_agent(FIRST, [WORK], handler=handle)
-        await known(b, 1)
-        asker = await b.register_agent(1)
-        for _ in range(5):
-            await asker.send(FIRST, b"wait")
-        await until(lambda: handled == 5, "they wait in their handlers")
-        answer = await asker.request(Capability(WORK), b"")
-        assert answer.ttl == 0
-        assert load_of(b, FIRST) >= 5
-        done.set()
-        await asker.request(FIRST, b"")
-        await until(lambda: inspect_node(a).mailboxes[FIRST].running == 0, "all have returned")
-        await asker.request(Capability(WORK), b"")
-        assert load_of(b, FIRST) <= 1

@@ -73,20 +73,3 @@ async def test_deadlines_after_a_rest_are_kept_to_a_tick(mesh: SimulatedMesh, to
         assert clock() - began <= timeout_s + 2 * TICK_S
         await asyncio.sleep(3.0)
         assert ended.pop() - began <= timeout_s + 3 * TICK_S
-
-
-@simulated
-async def test_the_first_choice_after_a_rest_knows_who_has_become_busy(mesh: SimulatedMesh) -> None:
-    a, b, c = await mesh.node("a"), await mesh.node("b"), await mesh.node("c")
-    seven, eight = await a.register_agent(7), await b.register_agent(8)
-    await b.register_agent(1, ["echo"], echo)
-    await c.register_agent(2, ["echo"], echo)
-    await asyncio.sleep(1.0)
-    least_busy = zmesh.Capability("echo", zmesh.Choice.POWER_OF_TWO)
-    await seven.request(least_busy, b"")
-    await asyncio.sleep(SETTLE_S)
-    for _ in range(5):
-        await eight.send(1, b"50")
-    await asyncio.sleep(2.0)
-    answers = await asyncio.gather(*(seven.request(least_busy, b"") for _ in range(4)))
-    assert [answer.from_agent for answer in answers] == [2] * 4

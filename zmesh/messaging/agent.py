@@ -47,6 +47,7 @@ from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.groups.publishing import Groups
 from zmesh.messaging.groups.queues import Queues
 from zmesh.messaging.handlers import Answer, Handler, is_streamed, joined_items
+from zmesh.messaging.loads import LoadCarrier, LoadReports
 from zmesh.messaging.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.message_routes import MessageRoutes, on_terms
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
@@ -55,8 +56,6 @@ from zmesh.messaging.requester import Requester, RequestOptions, Terms, terms_of
 from zmesh.messaging.requests import DEADLINE, OnProgress
 from zmesh.messaging.routing import (
     COUNTED,
-    LoadCarrier,
-    LoadReports,
     RouteInfo,
     Router,
     has_room,
@@ -557,7 +556,8 @@ class Messenger:
         self._registry = registry
         self._durable = durable
         self.local = plane.local
-        self.router = Router(runtime, plane.links, registry, self.local)
+        loads = LoadReports(runtime, plane.mailboxes, control, self._choosable)
+        self.router = Router(runtime, plane.links, registry, self.local, loads)
         self.turns, self.places = Turns(plane, registry, self.router), PlacesByAgent(plane)
         self.requests = plane.requests
         self.request_timeout_s, self.max_message_bytes = request_timeout_s, runtime.max_message_bytes
@@ -578,7 +578,6 @@ class Messenger:
         self.routing: dict[Agent, None] = {}  # agents with cached routes
         self._labelled = MessageRoutes(runtime.max_message_bytes)  # those of ``send_message``
         self._chance = Random(f"agents of {runtime.node_id} {runtime.incarnation}")  # seeded: a simulation repeats it
-        self._loads = LoadReports(runtime, plane.mailboxes, control, self.router, self._choosable)
         self._handler_concurrency = handler_concurrency
         self._agents_changed = agents_changed
         self._left = False
@@ -690,7 +689,7 @@ class Messenger:
 
     def routes(self, capability: str | None) -> list[RouteInfo]:
         """See ``AgentNetwork.routes``."""
-        return self.router.routes(capability, self._loads.reported)
+        return self.router.routes(capability)
 
     def _free_id(self) -> int:
         """A random id of 12 digits, so that neither another node nor a person is likely to choose the same."""

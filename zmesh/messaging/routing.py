@@ -1,7 +1,7 @@
 """Routing by capability: chooses the agent that gets a message or a request.
 
 ``Router`` chooses, by the strategies and circuit breakers of ``zmesh.core.routing``. The candidates for a capability
-are determined once after each change of the mesh. ``LoadReports`` tells other nodes how busy the agents here are.
+are determined once after each change of the mesh.
 """
 
 from __future__ import annotations
@@ -9,15 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from heapq import nlargest
+from collections.abc import Collection, Iterable, Sequence
 from math import inf
 from random import Random
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
-from zmesh.core.membership.messages import MAX_LOAD, MAX_LOADS
 from zmesh.core.routing import (
     Chooser,
     Target,
@@ -27,7 +25,7 @@ from zmesh.interfaces import Loads
 from zmesh.messaging.arguments import checked_capability
 from zmesh.messaging.late_links import LateLinks
 from zmesh.messaging.link import LinkTable
-from zmesh.messaging.mailbox import Mailboxes
+from zmesh.messaging.loads import LOADS_INTERVAL_S, LoadReports
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.model import Capability, Choice
@@ -39,6 +37,7 @@ logger = logging.getLogger("zmesh.messaging.routing")
 
 MOST_WAITED_FOR: Final = 64  # links whose credit one sender waits for at once
 CONCURRENCY_KEY: Final = "function.concurrency"  # in the metadata of an agent that gives turns
+LOAD_PULSES: Final = 3  # then a load counts as 0: else an agent that is avoided, and so never answers, stays avoided
 KEYED: Final = (Choice.RENDEZVOUS, Choice.STICKY)
 LOAD_AWARE: Final = frozenset((Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO, Choice.STICKY))
 
@@ -57,12 +56,14 @@ class RouteInfo(msgspec.Struct, frozen=True):
 class Destination(Target):
     """An agent that can be chosen, and the link to it."""
 
-    __slots__ = ("incarnation", "limit", "outbox", "sent")
+    __slots__ = ("incarnation", "limit", "loaded_at", "outbox", "report", "sent")
 
     def __init__(self, agent_id: int, node_id: str, incarnation: int) -> None:
         super().__init__(agent_id, node_id)
         self.incarnation = incarnation
         self.limit = 0  # its concurrency if it gives turns
+        self.loaded_at = -inf  # when ``load`` was set
+        self.report: Loads = ()  # of its node, as last read
         self.outbox: Outbox | None = None  # until the mesh changes
         self.sent: deque[tuple[Outbox, int, int]] = deque()  # messages not known to be acknowledged: last, how many
 
@@ -88,11 +89,15 @@ class _Pool:
 class Router:
     """Chooses among the agents of the mesh."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, registry: Registry, local: Outbox) -> None:
+    def __init__(
+        self, runtime: NodeRuntime, links: LinkTable, registry: Registry, local: Outbox, loads: LoadReports
+    ) -> None:
         self._runtime = runtime
         self._links = links
         self._registry = registry
         self._local = local
+        self._loads = loads
+        self._loads_due = -inf
         self.clock = runtime.clock
         self._statistics = runtime.statistics
         self._access = runtime.access
@@ -103,17 +108,11 @@ class Router:
         self._sending: dict[Destination, None] = {}  # with messages not known to be acknowledged
         self._broken: dict[Destination, None] = {}  # whose breaker is not closed
         self.late = LateLinks(runtime, links)
-        self.on_first_choice: list[Callable[[float], object]] = []  # since the alarms rang: loads may be out of date
         self._alarms = runtime.alarms
         runtime.alarms.add(self._look)
 
     def _look(self, now: float) -> float:
         return self.late.look(now) if self._destinations or self.late.nodes else inf
-
-    def _wake(self) -> None:
-        self._alarms.stir()
-        for callback in self.on_first_choice:
-            callback(self.clock())
 
     # -- choosing ----------------------------------------------------------------------------------------------------
 
@@ -138,9 +137,9 @@ class Router:
             if choice == Choice.STICKY and any(tried.node_id in self.late.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
         if not self._alarms.is_stirred:
-            self._wake()
-        if self._sending and choice in LOAD_AWARE:
-            self.settle()
+            self._alarms.stir()
+        if choice in LOAD_AWARE:
+            self._catch_up(choice)
         is_usual = capability.key == "" and capability.choice in UNKEYED
         return pool.chooser.choose(candidates, choice, "" if is_usual else _key(capability, from_agent))
 
@@ -173,7 +172,7 @@ class Router:
     ) -> Destination:
         """The least busy member of a queue (group, name), except the publisher. Raises ``UnknownAgent``."""
         if not self._alarms.is_stirred:
-            self._wake()
+            self._alarms.stir()
         if self._sending:
             self.settle()
         pool = self._pools.get(queue) or self._pool(queue)
@@ -255,6 +254,7 @@ class Router:
             known = self._destinations.get((agent_id, node_id))
             if known is None or known.incarnation != incarnation:
                 known = self._destinations[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
+                self._loads_due = -inf
             known.weight, known.distance = weight, self._registry.distance_to(node_id)
             limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
             known.limit = int(limit[:9]) if limit.isdecimal() else 0
@@ -292,11 +292,12 @@ class Router:
     def ended(self, destination: Destination, has_failed: bool | None, *, was_probe: bool) -> None:
         """Count the end of a request to this agent. ``has_failed`` is None if it says nothing about the agent."""
         destination.outstanding -= 1
-        breaker = destination.breaker
+        breaker, now = destination.breaker, self.clock()
         if has_failed is False:
+            destination.loaded_at = now
             destination.load = (destination.outbox or self.outbox_to(destination)).loads.get(destination.agent_id, 0)
         jitter = self._chance.random() if has_failed else 0.0
-        if not breaker.ended(self.clock(), has_failed, was_probe=was_probe, jitter=jitter):
+        if not breaker.ended(now, has_failed, was_probe=was_probe, jitter=jitter):
             return
         where = f"agent {destination.agent_id} on node {destination.node_id}"
         if breaker.is_closed:
@@ -307,16 +308,25 @@ class Router:
             self._statistics.breakers_opened += 1
             logger.warning("%s fails too often: requests by capability avoid it for a while", where)
 
-    def nodes(self) -> list[str]:
-        """The other nodes that have candidates."""
-        own = self._runtime.node_id
-        return list(dict.fromkeys(node_id for _, node_id in self._destinations if node_id != own))
+    def _catch_up(self, choice: Choice) -> None:
+        if self._sending:
+            self.settle()
+        if choice == Choice.POWER_OF_TWO and (now := self.clock()) >= self._loads_due:
+            self._read_loads(now)
 
-    def take_loads(self, node_id: str, loads: Mapping[int, int]) -> None:
-        """Update how busy the agents of a node are. Those that are not named are idle, or less busy than the others."""
-        for (agent_id, at), destination in self._destinations.items():
-            if at == node_id:
-                destination.load = loads.get(agent_id, 0)
+    def _read_loads(self, now: float) -> None:
+        """Bring all loads up to date. A heartbeat wakes no node at rest, so whoever uses them asks first."""
+        self._loads_due = now + LOADS_INTERVAL_S
+        for destination in self._destinations.values():
+            agent_id, node_id = destination.agent_id, destination.node_id
+            report = self._loads.report_of(node_id)
+            if node_id == self._runtime.node_id:
+                destination.load = self._loads.load_of(agent_id, node_id)
+            elif report is not destination.report:  # an answer may be newer than a report that was read before
+                destination.report, destination.loaded_at = report, now
+                destination.load = self._loads.load_of(agent_id, node_id)
+            elif now - destination.loaded_at > LOAD_PULSES * self._alarms.pulse_s:
+                destination.load = 0
 
     def sent(self, destination: Destination, outbox: Outbox, last: int, count: int) -> None:
         """Count messages that were sent to this agent. The last of them has the number ``last``."""
@@ -345,16 +355,16 @@ class Router:
 
     # -- views -------------------------------------------------------------------------------------------------------
 
-    def routes(self, capability: str | None, reported: Callable[[str], Mapping[int, int]]) -> list[RouteInfo]:
-        """See ``AgentNetwork.routes``. ``reported`` returns how busy the agents of a node are."""
+    def routes(self, capability: str | None) -> list[RouteInfo]:
+        """See ``AgentNetwork.routes``."""
         self.settle()
-        now = self.clock()
+        self._read_loads(now := self.clock())
         infos = []
         for agent in self._registry.agents(capability):
             agent_id, node_id = agent.agent_id, agent.node_id
             known = self._destinations.get((agent_id, node_id)) or Destination(agent_id, node_id, 0)
             if known.incarnation == 0:  # nothing was sent to it, and its reports are not followed
-                known.load = reported(node_id).get(agent_id, 0)
+                known.load = self._loads.load_of(agent_id, node_id)
             breaker = known.breaker.state(now).value
             info = RouteInfo(agent_id, node_id, agent.weight, known.load, known.outstanding, breaker)
             infos.append(info)
@@ -383,72 +393,3 @@ def _key(capability: Capability, from_agent: int) -> str:
 CHOICES: Final = dict.fromkeys(Choice)
 UNKEYED: Final = frozenset(Choice).difference(KEYED)
 COUNTED: Final = (Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO)  # they count messages that are not acknowledged
-
-
-LOADS_INTERVAL_S: Final = 0.1  # heartbeats leave every 0.1 s at most
-
-
-class LoadCarrier(Protocol):
-    """The control plane, whose heartbeats carry the reports."""
-
-    def report_loads(self, loads: Loads) -> None:
-        """Report how busy agents of this node are."""
-
-    def loads_of(self, node_id: str) -> Loads:
-        """The loads in the node's last heartbeat to this one."""
-
-
-class LoadReports:
-    """Reports how busy this node's agents are, and gives the router the reports of other nodes.
-
-    It does so ten times a second while the node works, and before the first choice after a rest.
-    """
-
-    def __init__(
-        self,
-        runtime: NodeRuntime,
-        mailboxes: Mailboxes,
-        control: LoadCarrier,
-        router: Router,
-        choosable: Callable[[], Iterable[int]],
-    ) -> None:
-        """``choosable`` returns the agents of this node that have a capability."""
-        self._runtime = runtime
-        self._mailboxes = mailboxes
-        self._control = control
-        self._router = router
-        self._choosable = choosable
-        self._due = runtime.clock()
-        self._said: Loads = ()
-        self._heard: dict[str, Loads] = {}
-        runtime.alarms.add(self._look)
-        router.on_first_choice.append(self._look)
-
-    def _look(self, now: float) -> float:
-        if now < self._due:
-            return self._due
-        self._due = now + LOADS_INTERVAL_S
-        mailboxes = self._mailboxes
-        choosable = [agent_id for agent_id in self._choosable() if agent_id in mailboxes]
-        loads = {agent_id: mailboxes[agent_id].running + mailboxes[agent_id].queued for agent_id in choosable}
-        self._router.take_loads(self._runtime.node_id, loads)
-        busiest = nlargest(MAX_LOADS, loads.items(), key=lambda one: (one[1], -one[0]))
-        said = tuple((agent_id, min(load, MAX_LOAD)) for agent_id, load in busiest if load)
-        if said != self._said:
-            self._said = said
-            self._control.report_loads(said)
-        self._hear()
-        return self._due if said else inf
-
-    def reported(self, node_id: str) -> Mapping[int, int]:
-        """How busy the agents of a node are, as it has reported."""
-        return dict(self._said if node_id == self._runtime.node_id else self._control.loads_of(node_id))
-
-    def _hear(self) -> None:
-        """Process new reports only: the loads in a node's answers are newer than its last report."""
-        there: dict[str, Loads] = {}
-        for node_id in self._router.nodes():
-            heard = there[node_id] = self._control.loads_of(node_id)
-            if heard is not self._heard.get(node_id, ()):
-                self._router.take_loads(node_id, dict(heard))
-        self._heard = there
