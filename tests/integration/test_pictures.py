@@ -41,10 +41,11 @@ async def test_a_camera_that_never_awaits_anything_else_is_seen(home: Path) -> N
         await (await b.register_agent(2, handler=seen.append)).join_group("camera", newest=True)
         began = time.monotonic()
         while len(seen) < 3:
+            asyncio.get_running_loop().call_soon((has_turned := asyncio.Event()).set)
             await camera.publish("camera", b"picture")
+            assert has_turned.is_set()
             time.sleep(0.003)  # noqa: ASYNC251  # as the driver of a camera does
             assert time.monotonic() < began + PATIENCE_S
-        assert a.statistics().messages_published < 100
 
 
 @pytest.mark.slow
