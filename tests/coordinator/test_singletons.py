@@ -101,6 +101,38 @@ async def test_a_node_that_offers_work_later_clears_the_place_of_a_dead_holder(m
     await work.until_begun("first", "hub", within_s=1.5)
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("fault", ["kill", "restart"])
+@directed
+async def test_a_node_that_ends_while_it_waits_for_work_holds_up_nobody_behind_it(mesh, fault):
+    work, hub = Work(mesh), await hub_of(mesh)
+    first, second = await mesh.node("first"), await mesh.node("second")
+    held = await work.offer(first)
+    await work.until_begun("first")
+    for node in (second, hub):
+        await work.offer(node, ttl_s=50.0)
+    mesh.kill("second")
+    if fault == "restart":
+        await second.start()
+    await asyncio.sleep(3.0)  # no node comes or goes after this
+    await first.call(held.stop)
+    await work.until_begun("first", "hub", within_s=0.5)
+
+
+@pytest.mark.slow
+@directed
+async def test_the_place_of_a_dead_holder_is_cleared_once_the_store_answers_again(mesh):
+    work, hub = Work(mesh), await hub_of(mesh)
+    for name in ("first", "second"):
+        await work.offer(await mesh.node(name, voter=False), ttl_s=50.0)
+    await work.until_begun("first")
+    hub.host.disk.conditions.write_error = 1.0
+    mesh.kill("first")
+    await asyncio.sleep(12.0)  # no node comes or goes after this
+    hub.host.disk.conditions.write_error = 0.0
+    await work.until_begun("first", "second", within_s=15.0)
+
+
 @directed
 async def test_a_node_that_was_in_a_minority_takes_over_once_it_can_tell_who_is_dead(mesh):
     work, _ = Work(mesh), await hub_of(mesh)

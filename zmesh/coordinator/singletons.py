@@ -351,7 +351,7 @@ class Singleton:
                 await self._pause(failure)
 
     def nodes_changed(self) -> None:
-        """Remove dead nodes from the front of the queue, because nodes have died, restarted or returned."""
+        """Remove dead nodes from the queue, because nodes have died, restarted or returned."""
         self._is_to_clear = True
         if self._task is not None and not self.is_running and (self._clearing is None or self._clearing.done()):
             self._clearing = self._tasks.spawn(self._clear(), f"queue for {self.name}")
@@ -359,12 +359,22 @@ class Singleton:
     async def _clear(self) -> None:
         while self._is_to_clear:
             self._is_to_clear = False
-            with suppress(NetworkError):  # otherwise the leases expire
-                waiting, _ = await self._store.items(self._queue, ANSWER_S)
-                ahead = takewhile(lambda place: self._is_gone(process_of(place)), sorted(waiting, key=turn_of))
-                for place in list(ahead):
-                    logger.info("%s is gone, and so is its place in the queue for %s", process_of(place), self.name)
-                    await self._store.revoke(place.lease, ANSWER_S)
+            with suppress(NetworkError):  # after a refusal the leases expire
+                await patiently(self._remove_the_dead)
+
+    async def _remove_the_dead(self) -> None:
+        """Remove those at the front, and those just before this node: no event tells when they reach the front."""
+        waiting, _ = await self._store.items(self._queue, ANSWER_S)
+        places, own = sorted(waiting, key=turn_of), self._own()
+        own_at = max((at for at, place in enumerate(places) if process_of(place) == own), default=0)
+        dead = {
+            place.lease: process_of(place)
+            for row in (places, places[:own_at][::-1])
+            for place in takewhile(lambda place: self._is_gone(process_of(place)), row)
+        }
+        for lease, process in dead.items():
+            logger.info("%s is gone, and so is its place in the queue for %s", process, self.name)
+            await self._store.revoke(lease, ANSWER_S)
 
     async def _begin(self, term: Lock) -> LeaseTrust:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started."""
