@@ -29,7 +29,8 @@ from zmesh.control.connections import ControlLinks, Reactor
 from zmesh.control.direct import DirectChecks
 from zmesh.control.introduction import FindAuthority, Introductions, IntroductionServer
 from zmesh.control.members import Members
-from zmesh.control.relays import OwnReach, PeerReach
+from zmesh.control.own_reach import OwnReach
+from zmesh.control.peer_reach import PeerReach
 from zmesh.core.introduction import DialBack
 from zmesh.core.membership.messages import NodeRecord, RecordChanges, Via, addresses_of, contact_of
 from zmesh.errors import check
