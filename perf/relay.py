@@ -2,11 +2,12 @@
 
 Whole nodes in network namespaces. Requests and messages go through a relay, and in the same rounds directly, through
 the same routers with mapped ports. The cases ``back/...`` take the time from the moment at which a node has a way again
-until its requests and those of its peer are answered.
+until its requests and those of its peer are answered. ``--round-trip-ms 50 --preset wan`` imitates the internet.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import signal
 import sys
@@ -24,6 +25,7 @@ from _harness import (
     Measured,
     Results,
     SideFailed,
+    above_zero,
     benchmark_parser,
     latency_values,
     run_interleaved,
@@ -45,10 +47,10 @@ PEERS = ("its-relay", "one-hidden", "both-hidden")
 
 
 @contextmanager
-def world() -> Iterator[tuple[Internet, Residents]]:
+def world(options: argparse.Namespace) -> Iterator[tuple[Internet, Residents]]:
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
-        yield Internet(stack), Residents(stack, Path(directory))
+        yield Internet(stack, options.round_trip_ms / 1000), Residents(stack, Path(directory), preset=options.preset)
 
 
 def at_home(internet: Internet, mesh: Residents, name: str, *, is_mapped: bool = False) -> Resident:
@@ -61,9 +63,9 @@ def at_home(internet: Internet, mesh: Residents, name: str, *, is_mapped: bool =
 # -- speed -------------------------------------------------------------------------------------------------------------
 
 
-def speed(peer_kind: str, scale: float, *, is_direct: bool) -> Measured:
+def speed(peer_kind: str, options: argparse.Namespace, *, is_direct: bool) -> Measured:
     """The peer asks the laptop and sends to it, since the other direction may need no relay."""
-    with world() as (internet, mesh):
+    with world(options) as (internet, mesh):
         peer = server = mesh.start("server", internet.machine())
         laptop = at_home(internet, mesh, "laptop", is_mapped=is_direct)
         if peer_kind == "one-hidden":
@@ -71,7 +73,7 @@ def speed(peer_kind: str, scale: float, *, is_direct: bool) -> Measured:
         elif peer_kind == "both-hidden":
             peer = at_home(internet, mesh, "desk", is_mapped=is_direct)
         way = {"relay": "" if is_direct else server.name, "connection": TLS}
-        requests, messages = (max(LEAST, int(count * scale)) for count in (REQUESTS, MESSAGES))
+        requests, messages = (max(LEAST, int(count * options.scale)) for count in (REQUESTS, MESSAGES))
         both_ways("reach", peer, laptop)
         peer.sees(laptop, **way)
         laptop.sees(peer, connection=TLS)
@@ -175,25 +177,31 @@ GOALS = (
 )
 
 
-def timed(event: Event) -> Measured:
-    with world() as (internet, mesh):
+def timed(event: Event, options: argparse.Namespace) -> Measured:
+    with world(options) as (internet, mesh):
         return {"took_s": event(internet, mesh)}
 
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    options = benchmark_parser("Nodes behind NAT: through a relay, and directly.").parse_args(argv)
+    parser = benchmark_parser("Nodes behind NAT: through a relay, and directly.")
+    parser.add_argument(
+        "--round-trip-ms", type=above_zero, default=0.0, help="from each router to the relays (default: no delay)"
+    )
+    parser.add_argument("--preset", choices=["lan", "wan"], default="lan", help="of all nodes (default: lan)")
+    options = parser.parse_args(argv)
     if os.geteuid() != 0:
         sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
     results = Results(GOALS, options)
     for peer in PEERS:
         if results.wants(case := f"speed/{peer}"):
-            relayed = Contender("zmesh", "relayed", partial(speed, peer, options.scale, is_direct=False))
-            direct = Contender("mapped", "direct", partial(speed, peer, options.scale, is_direct=True))
+            relayed = Contender("zmesh", "relayed", partial(speed, peer, options, is_direct=False))
+            direct = Contender("mapped", "direct", partial(speed, peer, options, is_direct=True))
             run_interleaved(results, case, [relayed, direct], options.runs)
     for case, event in EVENTS.items():
         if results.wants(case):
-            run_interleaved(results, case, [Contender("zmesh", "relayed", partial(timed, event))], options.runs)
+            relayed = Contender("zmesh", "relayed", partial(timed, event, options))
+            run_interleaved(results, case, [relayed], options.runs)
     return results.finish()
 
 

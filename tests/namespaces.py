@@ -10,16 +10,19 @@ import itertools
 import os
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 __all__ = ["Machine", "MachineFactory", "make_bridge", "make_machine", "make_machines", "namespaces"]
 
 NO_CARD = "02:00:00:00:00:01"
+LONG_CABLE = Path(__file__).with_name("long_cable.py")
 _numbers = itertools.count()
 _IP = shutil.which("ip", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
 
@@ -89,6 +92,21 @@ class Machine:
         self._bridge, self.ipv4 = bridge, ipv4
         self.reconnect()
         self.link_up()
+
+    def delay(self, stack: ExitStack, round_trip_s: float) -> None:
+        """Put a program between the machine and the bridge that delays each packet, until the stack ends."""
+        near, far = f"{self._plug}a", f"{self._plug}b"
+        self.isolate()
+        _ip("-n", self._bridge, "link", "add", near, "type", "veth", "peer", "name", far)
+        _ip("-n", self._bridge, "link", "set", near, "up")
+        self.plug_in(far, self._bridge)
+        _wait_until_running(self._bridge, far)
+        program = [sys.executable, "-S", str(LONG_CABLE), str(round_trip_s / 2), self._plug, near]
+        inside = [str(_IP), "netns", "exec", self._bridge, *program]
+        cable = stack.enter_context(subprocess.Popen(inside, stdout=subprocess.PIPE))
+        stack.callback(cable.kill)
+        if cable.stdout is None or not cable.stdout.readline():
+            raise RuntimeError("the program that delays packets has not started")
 
     def isolate(self) -> None:
         """Cut the machine off as a failed switch does: its link stays up, but nothing passes."""

@@ -79,8 +79,9 @@ class Router:
 class Internet:
     """Makes machines and routers, and changes how they are connected."""
 
-    def __init__(self, stack: ExitStack) -> None:
-        self._stack = stack
+    def __init__(self, stack: ExitStack, round_trip_s: float = 0.0) -> None:
+        """``round_trip_s`` is the time from each router to the public machines and back."""
+        self._stack, self._round_trip_s = stack, round_trip_s
         self._bridge = make_bridge(stack)
         self._numbers = itertools.count(1)
         self._routers: dict[str, Router | None] = {}  # by machine
@@ -95,7 +96,10 @@ class Internet:
 
     def router(self, *, forgets_after_s: int | None = None) -> Router:
         """A router with an empty network. It may forget connections that are idle for so long, and tells nobody."""
-        return Router(self._stack, self.machine(), forgets_after_s)
+        box = self.machine()
+        if self._round_trip_s:
+            box.delay(self._stack, self._round_trip_s)
+        return Router(self._stack, box, forgets_after_s)
 
     def move(self, machine: Machine, behind: Router | None) -> None:
         """Take the machine to another network, where it gets a new address. Its connections end without a word."""
