@@ -13,6 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+import zmq
 from msgspec.structs import replace
 
 from perf._servers import node_port
@@ -274,6 +275,28 @@ def test_a_node_that_stood_still_says_why(
             return any(re.search(says, incident.reason) for incident in a.incidents("stood_still"))
 
         wait_for(is_said, "it is said", seen=a.incidents)  # a busy machine may stop it for another reason first
+
+
+def test_a_node_goes_on_after_a_watched_socket_was_closed(mesh: Mesh) -> None:
+    def close_without_unwatching(loop: control.ControlLoop) -> None:
+        with a.context.socket(zmq.PAIR) as forgotten:
+            loop._reactor.watch(forgotten, lambda: None)
+
+    with Node(mesh.identity("a"), timings=EAGER) as a, Node(mesh.identity("b"), timings=EAGER) as b:
+        a.plane.call(close_without_unwatching)
+        wait_for(lambda: a.incidents("internal_error"), "it is said")
+        b.dial(a)
+        wait_until_all_see_all(a, b)
+
+
+def test_a_node_whose_poll_always_fails_says_so_and_can_be_stopped(mesh: Mesh) -> None:
+    def fail(_timeout_s: float) -> None:
+        raise OSError("planted")
+
+    with Node(mesh.identity("a")) as a:
+        a.plane.call(lambda loop: setattr(loop._reactor, "wait", fail))
+        wait_for(lambda: a.incidents("internal_error"), "it is said")
+    assert [incident.source for incident in a.incidents("internal_error")] == ["OSError: planted"]
 
 
 @pytest.mark.slow

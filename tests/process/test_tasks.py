@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+import uvloop
 
 from tests.testing.meshes import simulated
 from zmesh.incidents import IncidentLog
@@ -54,3 +55,24 @@ async def test_cancelled_work_ends_without_a_report(mesh):
     await tasks.close()
     assert all(task.cancelled() for task in running)
     assert told == []
+
+
+@simulated
+async def test_what_the_call_of_a_thread_raises_is_reported(mesh):
+    tasks, told, logged = tasks_and_reports()
+    tasks.caller(asyncio.get_running_loop(), "journal")(int, "no number")
+    await asyncio.sleep(0)
+    assert [(each.kind, each.source) for each in told] == [("internal_error", "journal")]
+    assert [type(error) for error in logged] == [ValueError]
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def test_callbacks_of_an_own_loop_that_fail_are_reported_and_logged_once(new_loop, caplog):
+    told, loop = [], new_loop()
+    Tasks(IncidentLog(told.append)).report_callbacks(loop, "relay")
+    for _ in range(2):
+        loop.call_soon(int, "no number")
+    loop.run_until_complete(asyncio.sleep(0))
+    loop.close()
+    assert [(each.kind, each.source) for each in told] == [("internal_error", "relay")]
+    assert [record.exc_info[0] for record in caplog.records if "relay" in record.message] == [ValueError]

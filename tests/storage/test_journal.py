@@ -195,13 +195,43 @@ def test_a_listener_that_fails_takes_nothing_from_the_others(tmp_path: Path) -> 
         assert told.values == ["b"]
 
 
+def test_errors_on_the_journal_s_thread_are_raised_where_callbacks_run_and_stop_nothing(tmp_path: Path) -> None:
+    told, raised = Told(), []
+
+    def call(function: Callable[..., object], *arguments: object) -> None:
+        try:
+            function(*arguments)
+        except ValueError as error:
+            raised.append(str(error))
+
+    def fail(*_arguments: object) -> None:
+        raise ValueError("planted")
+
+    def fill_the_disk(_connection: sqlite3.Connection) -> None:
+        journal._reserve.empty_log = fail
+        journal.claim(2**60)
+
+    with opened(tmp_path / "j", call=call) as journal:
+        journal.submit(note("a"), told, settled=fail)
+        journal.submit(note("b"))
+        settle(journal)
+        assert (told.values, raised) == (["a"], ["planted"])
+        with pytest.raises(JournalError, match="full"):
+            journal.run(fill_the_disk)
+        del journal._reserve.empty_log
+        journal.run(note("c"))
+        assert (notes(journal), raised) == (["a", "b", "c"], ["planted"] * 2)
+
+
 def test_a_closed_event_loop_stops_nothing(tmp_path: Path) -> None:
     def call(*arguments: object) -> None:
         raise RuntimeError("Event loop is closed")
 
     with opened(tmp_path / "j", call=call) as journal:
         journal.submit(note("a"), Told())
-        assert notes(journal) == ["a"]
+        journal.scrub(Told(), rewrites=False)
+        journal.run(note("b"))  # it may share the commit before the scrub
+        assert notes(journal) == ["a", "b"]
 
 
 def other_process(path: Path) -> str:

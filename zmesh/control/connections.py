@@ -13,6 +13,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache, partial
 from operator import attrgetter
 from typing import Final
@@ -97,9 +98,10 @@ class Reactor:
         """Stop watching. Must be called before the socket is closed."""
         watch = self._watches.pop(watched, None)
         if watch is not None:
-            del self._by_descriptor[watch.descriptor]
             self._unsure.pop(watch, None)
-            self._poll.unregister(watch.descriptor)
+            if self._by_descriptor[watch.descriptor] is watch:  # else it was closed, and another one has its number
+                del self._by_descriptor[watch.descriptor]
+                self._poll.unregister(watch.descriptor)
 
     def drained(self, watched: Watched) -> None:
         """Save the check after a callback, which has just found that its socket has no more input."""
@@ -135,6 +137,22 @@ class Reactor:
         while self._calls:
             due.append(self._calls.popleft())
         return due
+
+    def recover(self) -> list[Callable[[], None]]:
+        """Call this after ``wait`` has raised. Returns the waiting calls, so that they run even if it never works.
+
+        Sockets that were closed while they were watched are dropped. All others are checked, since their descriptors
+        may have reported in the failed call.
+        """
+        for watched, watch in list(self._watches.items()):
+            if isinstance(watched, int):
+                continue
+            if watched.closed:
+                with suppress(KeyError, OSError):  # its descriptor is closed too
+                    self.unwatch(watched)
+            else:
+                self._unsure[watch] = None
+        return [self._calls.popleft() for _ in range(len(self._calls))]
 
     def close(self) -> None:
         """Close its file descriptors."""

@@ -387,6 +387,7 @@ def _shown(frame: FrameType) -> str:
 
 
 GOODBYE_S: Final = 0.5  # how long goodbyes wait for connections that are not established yet
+AFTER_ERROR_S: Final = 0.02  # what has failed may be due again at once, and must not keep a processor busy
 REVIEW_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections that are not established
 EARLY_SHARE: Final = 0.11  # of a pulse: so much earlier or later it is done with a heartbeat, which saves a wake-up
 
@@ -554,12 +555,21 @@ class ControlLoop:
         return route
 
     def run(self) -> None:
-        """Run the control thread until ``stop``."""
+        """Run the control thread until ``stop``, or until ZeroMQ's context is terminated."""
         try:
             while not self._has_ended():
                 self._standstill.begin()
-                self._guarded(self._handle_timeouts)
-                self._standstill.end(self._wait())
+                if not self._guarded(self._handle_timeouts):
+                    time.sleep(AFTER_ERROR_S)
+                try:
+                    self._standstill.end(self._wait())
+                except zmq.ContextTerminated:  # which waits until the sockets are closed
+                    return
+                except Exception as error:  # noqa: BLE001 - without this thread the node would be dead to all others
+                    self._report(error)
+                    time.sleep(AFTER_ERROR_S)
+                    for action in self._reactor.recover():
+                        self._guarded(action)
         finally:
             self.close()
 
@@ -613,15 +623,20 @@ class ControlLoop:
         for monitor, listener in zip(self._bound.monitors, self.listeners, strict=True):
             self._reactor.watch(monitor.reader, listener.handle)
 
-    def _guarded(self, action: Callable[[], None]) -> None:
-        """Run an action, and report its errors: one failure must not end the node's heartbeats."""
+    def _guarded(self, action: Callable[[], None]) -> bool:
+        """Run an action, and return whether it has succeeded: one failure must not end the node's heartbeats."""
         try:
             action()
-        except Exception as error:
-            what = f"{type(error).__name__}: {error}"
-            reason = f"a background task of the node failed, which is a bug in zmesh: {what}"
-            if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=what, reason=reason):
-                logger.exception("the node continues after an error in zmesh: please report it")
+        except Exception as error:  # noqa: BLE001 - whatever it is, it is reported
+            self._report(error)
+            return False
+        return True
+
+    def _report(self, error: Exception) -> None:
+        what = f"{type(error).__name__}: {error}"
+        reason = f"a background task of the node failed, which is a bug in zmesh: {what}"
+        if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=what, reason=reason):
+            logger.error("the node continues after an error in zmesh: please report it", exc_info=error)
 
     def _wait(self) -> float:
         """Handle input until something may be due. Returns the time for which it has meant to wait.

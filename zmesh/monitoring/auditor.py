@@ -458,7 +458,8 @@ class Auditor:
                 ended.set_result(end)
 
         def hand_over(end: LogEnd) -> None:
-            self._runtime.loop.call_soon_threadsafe(take, end)
+            with suppress(RuntimeError):  # the loop is closed, and the log's thread must go on
+                self._runtime.loop.call_soon_threadsafe(take, end)
 
         self._log.call_with_end(hand_over)
         end, asked_at = await ended, self._runtime.clock()

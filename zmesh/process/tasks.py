@@ -41,6 +41,28 @@ class Tasks:
         task.add_done_callback(self._ended)
         return task
 
+    def caller(self, loop: asyncio.AbstractEventLoop, name: str) -> Callable[..., object]:
+        """``loop.call_soon_threadsafe`` for a thread that works for this part. What its calls raise is reported."""
+
+        def call(function: Callable[..., object], arguments: tuple[object, ...]) -> None:
+            try:
+                function(*arguments)
+            except Exception as error:  # noqa: BLE001 - whatever it is, it is reported
+                self.failed(name, error)
+
+        return lambda function, *arguments: loop.call_soon_threadsafe(call, function, arguments)
+
+    def report_callbacks(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
+        """Report what any callback of ``loop`` raises. Only for a loop that runs no code of the program."""
+
+        def handle(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+            if "handle" in context and "exception" in context:
+                self.failed(name, context["exception"])
+            else:
+                loop.default_exception_handler(context)
+
+        loop.set_exception_handler(handle)
+
     async def close(self) -> None:
         """Cancel all tasks but the running one, and wait for them. New ones can be started afterwards."""
         others = [task for task in self._running if task is not asyncio.current_task()]

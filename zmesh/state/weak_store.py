@@ -242,7 +242,7 @@ class WeakStore:
 
     async def _open_disk(self, storage: ShardsStorage) -> ShardsDisk:
         try:
-            call = self._loop.call_soon_threadsafe
+            call = self.tasks.caller(self._loop, "journal of shared state")
             return await in_thread(lambda: storage.open(self._own, call, self._found_damaged))
         except JournalError as error:
             reason = f"shared state is kept in memory alone: {error}"

@@ -68,9 +68,10 @@ class Journal:
 
     Opening reads the whole file, which blocks. It raises ``JournalError``, whose text tells what to do.
 
-    ``call(function, *arguments)`` runs the callbacks; by default they run on the journal's thread. ``on_loss`` is
-    called with each ``JournalLoss``, and ``losses`` counts them by cause. If the file was unreadable, it was replaced:
-    ``set_aside`` is the old file's new name, and ``reason`` tells why.
+    ``call(function, *arguments)`` runs the callbacks; by default they run on the journal's thread. An unexpected error
+    of that thread or of a callback is raised in such a call, and the journal goes on. ``on_loss`` is called with each
+    ``JournalLoss``, and ``losses`` counts them by cause. If the file was unreadable, it was replaced: ``set_aside`` is
+    the old file's new name, and ``reason`` tells why.
     """
 
     def __init__(
@@ -208,8 +209,8 @@ class Journal:
                 with self._reserve.lent():
                     self.connection.execute("VACUUM")
             self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-        except sqlite3.Error as error:
-            return explain(error, self.path)
+        except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
+            return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
         return None
 
     def report_loss(self, loss: JournalLoss) -> None:
@@ -232,18 +233,30 @@ class Journal:
 
     def _run(self) -> None:
         while not self._is_ending:
-            self._turn()
+            try:
+                self._turn()
+            except Exception as error:  # noqa: BLE001  # without this thread, all later tasks would wait for ever
+                self._rest_s = None  # it may have been ``_give_back``
+                self._failed(error)
             while self._copies:
                 copy = self._copies.popleft()
                 copy.end(self.copy(copy))
                 copy.hold()
             while self._scrubs:
                 rewrites, done = self._scrubs.popleft()
-                self._call(done, None, self._scrub(rewrites=rewrites))
+                scrub = JournalTask(_nothing, done)
+                scrub.error = self._scrub(rewrites=rewrites)
+                self._hand_over([scrub], [])
         try:
             self.connection.close()
         except sqlite3.Error:
             self.commits_failed += 1  # its checkpoint failed; the log has everything, and the next start reads it
+
+    def _failed(self, error: Exception) -> None:
+        try:
+            self._call(_raise, error)
+        except Exception:  # there is no event loop, or it is closed
+            logger.error("the journal %s goes on after an unexpected error", self.path, exc_info=error)
 
     def _turn(self) -> None:
         group, self._is_ending = self._collect()
@@ -342,23 +355,28 @@ class Journal:
         if self._transact(group):
             self.tell(group)
             return
-        self._reserve.empty_log()
-        self._commit_in_parts(group)
-        self._refusal = None
+        told: list[JournalTask[Any]] = []
+        try:
+            self._reserve.empty_log()
+            self._commit_in_parts(group, told)
+        finally:
+            self._refusal = None
+            self.tell(group[len(told) :])  # none, except after an error; each has the outcome of its last attempt
 
-    def _commit_in_parts(self, group: list[JournalTask[Any]]) -> None:
-        """Commit what a full disk allows, in order."""
+    def _commit_in_parts(self, group: list[JournalTask[Any]], told: list[JournalTask[Any]]) -> None:
+        """Commit what a full disk allows, in order, and add the finished tasks to ``told``."""
         first = group[0]
         if self._transact_with_reserve(group):
             pass
         elif len(group) > 1:
-            self._commit_in_parts(group[: len(group) // 2])
-            self._commit_in_parts(group[len(group) // 2 :])
+            self._commit_in_parts(group[: len(group) // 2], told)
+            self._commit_in_parts(group[len(group) // 2 :], told)
             return
         elif isinstance(first, Removal):
             self._remove_in_parts(first)
         elif self._has_claimed:
             self._refusal = first.error
+        told += group
         self.tell(group)
 
     def _remove_in_parts(self, removal: Removal[Any]) -> None:
@@ -464,7 +482,10 @@ class Journal:
             self.losses[loss.cause] += loss.count
         for task in group:
             if task.settled is not None:
-                task.settled(task.error)
+                try:
+                    task.settled(task.error)
+                except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
+                    self._failed(error)
         told = [task for task in group if task.done is not None]
         reports = losses if self._on_loss is not None else []
         if told or reports:
@@ -480,13 +501,13 @@ class Journal:
         for task in told:
             try:
                 task.done(task.value, task.error)  # type: ignore[misc]  # tasks without ``done`` were left out
-            except Exception:  # the other tasks of the group must get their results
-                logger.exception("a callback of the journal %s raised", self.path)
+            except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
+                self._failed(error)
         for loss in reports:
             try:
                 self._on_loss(loss)  # type: ignore[misc]  # there are reports only if it is set
-            except Exception:
-                logger.exception("the callback for losses of the journal %s raised", self.path)
+            except Exception as error:  # noqa: BLE001  # as above
+                self._failed(error)
 
     def _report_opening(self, losses: list[JournalLoss]) -> None:
         if self.set_aside is not None:
@@ -568,6 +589,10 @@ def wait_for(ask: Callable[[Done[T]], object]) -> T:
 
 def _at_once(function: Callable[..., object], *arguments: object) -> None:
     function(*arguments)
+
+
+def _raise(error: Exception) -> None:
+    raise error
 
 
 def _nothing(connection: sqlite3.Connection) -> None:

@@ -169,7 +169,7 @@ class DurableMessages:
         return outbox, inbox
 
     def _read(self, storage: MessageStorage) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
-        journal = storage.open(self._runtime.loop.call_soon_threadsafe, self._on_loss)
+        journal = storage.open(self._runtime.tasks.caller(self._runtime.loop, "journal of messages"), self._on_loss)
         try:
             outbox = DurableOutbox(
                 self._runtime,

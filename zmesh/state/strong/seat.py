@@ -162,7 +162,7 @@ class Seat:
 
     async def _open(self) -> MemberDisk:
         if self._file is None:
-            call = self._loop.call_soon_threadsafe
+            call = self._tasks.caller(self._loop, "journal of the strong store")
             self._file = await in_thread(self._storage.open, self._own, call, self._written, self._found_loss)
         if self._file.damage and not self._damage:
             self._damage = self._file.damage

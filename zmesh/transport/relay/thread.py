@@ -170,6 +170,7 @@ class RelayThread:
     def _start(self) -> asyncio.AbstractEventLoop:
         if self._loop is None:
             loop = (loop_factory() or asyncio.new_event_loop)()
+            self._tasks.report_callbacks(loop, "relay")
             self._stopped, self._pipes = loop.create_future(), Pipes(loop)
             limits = replace(self._limits, pipes=min(self._limits.pipes, file_limit() // FILES_FOR_PIPE))
             self._server = RelayServer(self._keys, self._name_of, self._pipes, self._tasks, self.incidents, limits)
