@@ -41,6 +41,29 @@ async def test_joining_a_group_does_not_wait_for_a_node_that_has_left(
 
 
 @simulated
+async def test_an_answer_that_comes_with_the_timeout_causes_no_warning(
+    mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b = await mesh.pair()
+    seven, _ = await agents(a, b)
+    await (await b.register_agent(1)).publish("lab", b"")
+    await asyncio.sleep(1.0)
+    joining = asyncio.create_task(seven.join_group("lab"))
+    for _ in range(2):  # the feed is made in a callback, and the task waits for it a turn later
+        await asyncio.sleep(0)
+    feed = groups_at(a).subscriptions.feed("b", topic_of("lab"))
+    answered = feed.answered.wait
+
+    async def answer_with_the_timeout() -> None:
+        await answered()
+        await asyncio.Event().wait()
+
+    feed.answered.wait = answer_with_the_timeout
+    await joining
+    assert "did not confirm" not in caplog.text
+
+
+@simulated
 async def test_leaving_waits_only_so_long_for_one_that_is_silent(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -449,8 +449,8 @@ class Groups:
         except TimeoutError:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             waited_for += [recall.node_id for recall in recalls.of(agent_id)]
-            late = ", ".join(dict.fromkeys(waited_for))
-            logger.warning("group %r: %s did not confirm within %g s; it is still being asked", group, late, wait_s)
+            if late := ", ".join(dict.fromkeys(waited_for)):  # after a blocked loop, answers come with the timeout
+                logger.warning("group %r: %s did not confirm within %g s; it is still being asked", group, late, wait_s)
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_newest: bool) -> list[TopicFeed]:
         """Subscribe to a group at all peers. Returns their feeds.
