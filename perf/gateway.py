@@ -50,8 +50,9 @@ from starlette.routing import WebSocketRoute
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
 import zmesh
-from zmesh.gateway.server import ServerSettings, rare_collections, serving
+from zmesh.gateway.server import COLLECT_AFTER, ServerSettings, serving
 from zmesh.model import now_ms
+from zmesh.process.memory import rare_collections
 from zmesh.security import Tokens
 
 STILL: Final = 10  # clients that never read
@@ -106,7 +107,7 @@ def serve_bare(channel: Channel, job: Job) -> None:
 
     async def serve() -> None:
         application = Starlette(routes=[WebSocketRoute("/v1/socket", answer_all)])
-        with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener, rare_collections():
+        with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener, rare_collections(COLLECT_AFTER):
             config = uvicorn.Config(
                 application,
                 ws="websockets-sansio",

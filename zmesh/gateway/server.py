@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import gc
 import logging
 import os
 import resource
@@ -28,6 +27,7 @@ from zmesh.discovery.addresses import is_loopback
 from zmesh.gateway.access import Gateway
 from zmesh.gateway.application import app
 from zmesh.gateway.limits import BUSY_S, Limits
+from zmesh.process.memory import rare_collections
 from zmesh.process.system import limit_unacknowledged
 from zmesh.process.tasks import Tasks
 from zmesh.security import Keystore
@@ -35,7 +35,8 @@ from zmesh.security import Keystore
 logger = logging.getLogger("zmesh.gateway")
 
 BACKLOG: Final = 1024
-COLLECT_AFTER: Final = 20_000  # net new objects before a garbage collection; Python's default is 700
+# New objects before a garbage collection. With Python's 700, collections take a quarter of the time of a busy gateway.
+COLLECT_AFTER: Final = 20_000
 LAST_ANSWERS_S: Final = 3  # for unfinished requests when the node stops
 HEADER_S: Final = 10.0  # between the start of a connection and the end of a request's header
 # Between two requests. A proxy must close first, or it sends requests into connections that are closing. nginx and
@@ -229,20 +230,6 @@ async def _shake_hands(accepted: socket.socket, context: ssl.SSLContext, connect
         logger.debug("the TLS handshake with a client failed: %s", error)
 
 
-@contextlib.contextmanager
-def rare_collections() -> Iterator[None]:
-    """Make Python's garbage collections less frequent.
-
-    A thousand simultaneous requests create so many objects that collections would take a quarter of the time.
-    """
-    before = gc.get_threshold()
-    gc.set_threshold(max(before[0], COLLECT_AFTER), *before[1:])
-    try:
-        yield
-    finally:
-        gc.set_threshold(*before)
-
-
 @contextlib.asynccontextmanager
 async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncIterator[str]:
     """Serve the gateway, and yield its address. Raises ``ConfigurationError``."""
@@ -250,7 +237,7 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
     async with contextlib.AsyncExitStack() as stack:
         for listener in listeners:
             stack.callback(listener.close)
-        stack.enter_context(rare_collections())
+        stack.enter_context(rare_collections(COLLECT_AFTER))
         application = app(network, origins=settings.origins, limits=settings.limits)
         config = uvicorn.Config(
             application,

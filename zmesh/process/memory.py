@@ -1,8 +1,11 @@
-"""When the C library keeps freed memory, and when it returns it to the system. This matters only with glibc."""
+"""When garbage is collected, and when glibc keeps freed memory or returns it to the system."""
 
 from __future__ import annotations
 
+import gc
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from zmesh.process.system import trim_heap
@@ -10,6 +13,17 @@ from zmesh.process.system import trim_heap
 KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
 RETURN_S: Final = 60.0
 MOST_SHARE: Final = 0.001  # of the time: in a program with a huge heap, returning takes longer, and is done less often
+
+
+@contextmanager
+def rare_collections(new_objects: int) -> Iterator[None]:
+    """Meanwhile, collect garbage only after at least so many objects were made and not freed."""
+    before = gc.get_threshold()
+    gc.set_threshold(max(before[0], new_objects), *before[1:])
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
 
 
 def keep_freed_memory() -> None:

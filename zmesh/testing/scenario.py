@@ -8,12 +8,10 @@ then how often they come, then the faults. Faults that are always present can hi
 
 from __future__ import annotations
 
-import gc
 import random
 import re
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar, Final
@@ -21,6 +19,7 @@ from typing import ClassVar, Final
 import msgspec
 from msgspec import Struct
 
+from zmesh.process.memory import rare_collections
 from zmesh.testing.conditions import EVERYONE, Conditions, Delay, Rule, between, stream
 from zmesh.testing.world import Host, LivenessFailure, SimulationFailure, World, WorldStatistics
 
@@ -130,7 +129,7 @@ class Subject:
 
 
 FRAMES_SHOWN: Final = 4
-COLLECT_AFTER: Final = 50_000  # objects made and not freed
+COLLECT_AFTER: Final = 50_000  # a simulation makes many objects and few cycles: this saves a tenth of the time
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +159,7 @@ class Outcome:
 
 def run_trial(scenario: Scenario, subject_class: type[Subject], *, full_trace: bool = False) -> Outcome:
     """Run a scenario. Failures, exceptions of the subject included, are in the outcome and not raised."""
-    with _few_collections():
+    with rare_collections(COLLECT_AFTER):
         return _run_and_judge(scenario, subject_class, full_trace)
 
 
@@ -188,17 +187,6 @@ def _run(world: World, subject: Subject, scenario: Scenario) -> float:
     injector.wait_for_long_pauses()
     injector.heal()
     return world.converge(subject.complaints, scenario.settle_s)
-
-
-@contextmanager
-def _few_collections() -> Iterator[None]:
-    """Collect garbage less often: a simulation makes many objects and few cycles, so this saves a tenth of the time."""
-    before = gc.get_threshold()
-    gc.set_threshold(max(before[0], COLLECT_AFTER), *before[1:])
-    try:
-        yield
-    finally:
-        gc.set_threshold(*before)
 
 
 def _set_clocks(world: World, scenario: Scenario) -> None:
