@@ -110,7 +110,7 @@ async def test_a_lease_is_renewed_where_all_before_it_are_over(monkeypatch: pyte
     monkeypatch.setattr(module, "TICK_S", 0.0)
     async with Group() as group:
         for _ in range(2):
-            lease = await group.client.grant(10.0, PATIENCE_S, lambda: None)
+            lease = await group.client.grant(0.03, PATIENCE_S, lambda: None)
             group.now = lease.renew_at
             ends_at = lease.ends_at
             await until(lambda lease=lease, ends_at=ends_at: lease.ends_at > ends_at, "it was renewed")

@@ -368,7 +368,7 @@ def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() 
 
     async def scenario(simulation: Simulation) -> None:
         await asyncio.sleep(5.0)
-        simulation.pause("n1")
+        simulation.host("n1").disk.conditions.sync_s = 30.0  # it answers until it must store the change of the voters
         await asyncio.sleep(15.0)
         simulation.restart("n0")
         await simulation.until(lambda: voters, 20.0, "the status is known")

@@ -9,8 +9,11 @@ import pytest
 
 import zmesh
 from tests.integration.meshes import PATIENCE_S, until
+from tests.testing.directed import DirectedMesh, directed
 from tests.testing.meshes import SimulatedMesh, simulated
 from zmesh import IncidentKind
+from zmesh.state.strong.absence import explain_missing
+from zmesh.state.strong.store import TIMEOUT_S
 from zmesh.testing.conditions import between
 from zmesh.tools import doctor
 
@@ -42,6 +45,38 @@ async def test_the_vote_returns_to_a_server_that_was_restarted(mesh: SimulatedMe
     await voters_become(laptop, "a")
     mesh.simulation.cut("b")
     assert await server.state.strong("plan").get() == b"go"
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("later_s", [0.0, 0.1])
+@directed
+async def test_a_voter_keeps_its_vote_from_a_node_that_is_stopped_with_it(mesh: DirectedMesh, later_s: float) -> None:
+    voter, learner = await mesh.node("a"), await mesh.node("b")
+    await voter.call(voter.network.state.strong("plan").put, b"go")
+    await asyncio.sleep(3.0)
+    assert [each.node_id for each in (await voter.call(voter.network.state.strong_status)).learners] == ["b"]
+    leaving = voter.leave()
+    await asyncio.sleep(later_s)
+    await asyncio.gather(leaving, learner.leave())
+    await voter.start()
+    assert await voter.call(voter.network.state.strong("plan").get) == b"go"
+
+
+def test_a_missing_voter_with_a_number_is_named_with_the_way_to_start_it() -> None:
+    assert "'zmesh-node --name desk/2'" in explain_missing(["shed", "desk/2", "desk/3"])
+    assert "--name" not in explain_missing(["shed"])
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("asker", ["a", "b"])
+@directed
+async def test_a_patient_call_outlasts_the_creation_of_the_store(mesh: DirectedMesh, asker: str) -> None:
+    nodes = {name: await mesh.node(name, preset="patient") for name in "ab"}
+    await asyncio.sleep(1.0)
+    nodes["a"].host.disk.conditions.sync_s = 0.7
+    began = mesh.now
+    await nodes[asker].call(nodes[asker].network.state.strong("plan").put, b"go")
+    assert mesh.now - began > TIMEOUT_S
 
 
 @simulated

@@ -25,11 +25,16 @@ USUAL_VOTERS: Final = 3  # the most that a leader of an earlier version chooses
 
 
 def explain_missing(missing: Sequence[str]) -> str:
+    further = next((name for name in missing if "/" in name), "")
+    how = further and (
+        f" ({further} was a further program on {further.partition('/')[0]}: start as many programs there as before, or "
+        f"run 'zmesh-node --name {further}' there until the store works)"
+    )
     return (
         f"the strong store cannot be used: most of its voters cannot be reached. If they have stopped, start "
-        f"{', '.join(missing)} again. If they are only cut off from here, wait for the network. Only if they are lost "
-        "for good, restore a copy with 'zmesh state restore FILE --strong': while they run elsewhere, that would begin "
-        "a second store"
+        f"{', '.join(missing)} again{how}. If they are only cut off from here, wait for the network. Only if they are "
+        "lost for good, restore a copy with 'zmesh state restore FILE --strong': while they run elsewhere, that would "
+        "begin a second store"
     )
 
 
@@ -77,6 +82,12 @@ class Attendance:
     def known(self) -> Sequence[str]:
         """The voters or, if nobody has named them, the members. Empty if this node has never heard of a store."""
         return self.voters or tuple(self._seen_at)
+
+    @property
+    def is_to_be_created(self) -> bool:
+        """Whether this node knows of no store, and a node is up that may create it."""
+        parts = [record.strong for record in self._registry.records_up()]
+        return not self.known and StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
 
     def members_up(self) -> list[str]:
         return [record.node_id for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]

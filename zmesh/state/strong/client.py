@@ -122,6 +122,11 @@ class StrongClient(StrongStore):
         if absence := self.absence:
             raise MinorityPartition(f"{absence}; nothing was changed")
 
+    def _with_creation(self, timeout_s: float) -> float:
+        """Creating the store takes some forty syncs, and a write one. A patient node leaves its disk time for them."""
+        is_longer = self._least_wait_s > timeout_s and self._attendance.is_to_be_created
+        return self._least_wait_s if is_longer else timeout_s
+
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
@@ -136,7 +141,7 @@ class StrongClient(StrongStore):
         self._check(txn)
         if self.absence:
             await self._fail_for_absence()
-        request = self._requests.submit(SubmitReads, encode_command(txn), timeout_s)
+        request = self._requests.submit(SubmitReads, encode_command(txn), self._with_creation(timeout_s))
         result = decode_result(await request.future)
         if isinstance(result, TxnDone):
             return result
@@ -149,7 +154,7 @@ class StrongClient(StrongStore):
         """
         if self.absence:
             await self._fail_for_absence()
-        deadline = self.clock() + timeout_s
+        deadline = self.clock() + self._with_creation(timeout_s)
         async with self._slots:
             while True:
                 session = await self._open_session(deadline)
@@ -206,7 +211,7 @@ class StrongClient(StrongStore):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
-        lease = await self._grant(ttl_s, self.clock() + timeout_s)
+        lease = await self._grant(ttl_s, self.clock() + self._with_creation(timeout_s))
         self.held_leases.hold(lease, lost)
         return lease
 
@@ -862,9 +867,9 @@ def _first_batch(requests: list[GroupRequest]) -> list[GroupRequest]:
 def _no_answer(is_sent: bool) -> MinorityPartition:
     if not is_sent:
         return MinorityPartition(
-            "this node has found no other that has the strong store, or may create it. If it has just joined, ask "
-            "again. Else start a node that had the store or, in a new mesh, one on the machine where the mesh was "
-            "founded; nothing was changed"
+            "this node has found no other that has the strong store. If it has just joined, or a slow disk is still "
+            "creating the store, ask again. Else start a node that had the store or, in a new mesh, one on the machine "
+            "where the mesh was founded; nothing was changed"
         )
     return MinorityPartition(
         "the strong store did not answer in time: most of its voters cannot be reached from here, or they have no "

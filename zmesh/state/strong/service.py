@@ -13,7 +13,7 @@ from typing import Final, Protocol, Unpack
 
 from msgspec import Struct
 
-from zmesh.core.membership.messages import RecordChanges, StrongPart
+from zmesh.core.membership.messages import RecordChanges, StrongPart, Tenure
 from zmesh.core.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
 from zmesh.core.strong import Put, Range, ReadResult, Txn
 from zmesh.errors import NetworkError
@@ -67,6 +67,7 @@ SEEK_S: Final = 0.5  # between two requests to create the store
 HAND_OVER_S: Final = 0.5  # how long a leaving leader waits for another member to take over
 GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
 GIVE_UP_STEP_S: Final = 0.02
+HESITATION_S: Final = 0.3  # before that, so that nodes that are stopped together with it can decline the vote
 ERASE_S: Final = 1.0  # between two questions whether the group still needs a node that may not hold the store
 ERASE_LATE_S: Final = 30.0  # then it is reported
 STRONG_STORE: Final = "strong store"  # the source of that incident
@@ -517,6 +518,11 @@ class StrongService:
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
+    def decline_votes(self) -> None:
+        """Call this when the node begins to leave. A vote that a learner gets now would be lost with it."""
+        if self.member is not None and self._own not in self.member.status().configuration.electorate:
+            self._announce(tenure=Tenure.NO_VOTE)
+
     async def leave(self) -> bool:
         """Leave the group. A leader first transfers its leadership, so that the others need not detect its absence.
 
@@ -550,13 +556,16 @@ class StrongService:
             return
         if len(voters) > 1:
             await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", wait_s).put(b"", ttl_s=LEAVING_S)
+        hesitates_until = self._clock() + HESITATION_S
         while self._own in voters:
             noted, _ = await self.client.items(LEAVING_PREFIX, wait_s)
             leaving = [self._own, *(item.key.removeprefix(LEAVING_PREFIX) for item in noted)]
             staying = [name for name in self._heirs(member, voters) if name not in leaving]
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
                 return
-            if member.is_leader:
+            if not set(staying).issubset(voters) and self._clock() < hesitates_until:
+                await asyncio.sleep(hesitates_until - self._clock())
+            elif member.is_leader:
                 self._damaged |= dict.fromkeys(leaving)  # so that they are removed as soon as the others can vote
                 self._review_members(self._clock(), member, staying)
             elif leader := member.status().leader:
