@@ -8,8 +8,11 @@ from contextlib import suppress
 import pytest
 
 import zmesh
+from tests.integration.meshes import link_of
 from tests.testing.meshes import SimulatedMesh, simulated
+from zmesh.interfaces import PeerAddress
 from zmesh.process.alarms import PULSE_S, TICK_S
+from zmesh.wire.data import TopicNote, TopicNoteKind
 
 pytestmark = pytest.mark.computes
 SETTLE_S = 12.3  # ends between two pulses
@@ -73,3 +76,17 @@ async def test_deadlines_after_a_rest_are_kept_to_a_tick(mesh: SimulatedMesh, to
         assert clock() - began <= timeout_s + 2 * TICK_S
         await asyncio.sleep(3.0)
         assert ended.pop() - began <= timeout_s + 3 * TICK_S
+
+
+@simulated
+async def test_a_link_that_cannot_send_a_note_after_a_rest_is_given_up(mesh: SimulatedMesh) -> None:
+    """Timers send such notes, as a publisher's reminders. They are no records, so no probe follows them."""
+    a, _ = await mesh.pair(timings=zmesh.Timings(resume_window_s=2.0))
+    await asyncio.sleep(SETTLE_S)
+    link = link_of(a, "b")
+    link.set_address(PeerAddress("tcp://192.0.2.1:1", b""))
+    link.open()
+    await asyncio.sleep(SETTLE_S)
+    link.add_note(TopicNote(TopicNoteKind.TAIL, b"gnews\0", 1, 1))
+    await asyncio.sleep(5.0)
+    assert link.closed is not None

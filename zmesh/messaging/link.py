@@ -405,6 +405,8 @@ class Link(Outbox):
         notes = self.notes
         if not self._transmit((self._encode(first, [], flags),)):
             self.notes = notes  # for the next connection; records are held by the session
+            if notes:
+                self._table.wake(self)  # it is no longer idle
 
     def _send_repairs(self) -> None:
         """Send repairs in as few frames as possible. The peer asks again for those that are lost."""
