@@ -720,8 +720,6 @@ class Node:
         ``leaving`` is the task that waits for this. It may be the task of a handler.
         """
         self.is_leaving = True
-        if self._shared is not None:
-            self._shared.decline_votes()
         await self._tasks.close()
         drain_s = self.plane.runtime.patient(DRAIN_TIMEOUT_S)
         if self._coordination is not None:

@@ -48,11 +48,20 @@ async def test_the_vote_returns_to_a_server_that_was_restarted(mesh: SimulatedMe
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("later_s", [0.0, 0.1])
+@pytest.mark.parametrize("later_s", [0.0, 0.2])
 @directed
 async def test_a_voter_keeps_its_vote_from_a_node_that_is_stopped_with_it(mesh: DirectedMesh, later_s: float) -> None:
     voter, learner = await mesh.node("a"), await mesh.node("b")
     await voter.call(voter.network.state.strong("plan").put, b"go")
+
+    async def end_slowly(_message: zmesh.AgentMessage) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(1.0)  # so long the node is still listed
+
+    agent = await learner.agent(7, handler=end_slowly)
+    await learner.call(agent.send, 7, b"")
     await asyncio.sleep(3.0)
     assert [each.node_id for each in (await voter.call(voter.network.state.strong_status)).learners] == ["b"]
     leaving = voter.leave()
@@ -60,6 +69,24 @@ async def test_a_voter_keeps_its_vote_from_a_node_that_is_stopped_with_it(mesh: 
     await asyncio.gather(leaving, learner.leave())
     await voter.start()
     assert await voter.call(voter.network.state.strong("plan").get) == b"go"
+
+
+@directed
+async def test_a_node_whose_work_is_still_ending_gets_the_vote_for_its_last_writes(mesh: DirectedMesh) -> None:
+    voter, learner, written = await mesh.node("a"), await mesh.node("b"), []
+    await voter.call(voter.network.state.strong("plan").put, b"go")
+
+    async def save_at_the_end() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(1.5)
+            written.append(await learner.network.state.strong("plan").put(b"stop"))
+
+    await learner.call(learner.coordinator.singleton, "work", save_at_the_end)
+    await asyncio.sleep(3.0)
+    await asyncio.gather(voter.leave(), learner.leave())
+    assert written
 
 
 def test_a_missing_voter_with_a_number_is_named_with_the_way_to_start_it() -> None:

@@ -561,11 +561,6 @@ class StateHost:
         self.strong.start()
         self._runtime.alarms.add(self.strong.handle_timeout)
 
-    def decline_votes(self) -> None:
-        """Call this first when the node leaves."""
-        if isinstance(self.strong, StrongService):
-            self.strong.decline_votes()
-
     async def step_down(self) -> None:
         """Let other nodes hold the shared state that this one holds. This node can still read and write it."""
         await self.weak.epochs.step_down(self._runtime.least_wait_s)

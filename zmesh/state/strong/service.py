@@ -67,7 +67,7 @@ SEEK_S: Final = 0.5  # between two requests to create the store
 HAND_OVER_S: Final = 0.5  # how long a leaving leader waits for another member to take over
 GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
 GIVE_UP_STEP_S: Final = 0.02
-HESITATION_S: Final = 0.3  # before that, so that nodes that are stopped together with it can decline the vote
+HESITATION_S: Final = 0.5  # before that: two heartbeats, in which nodes that are stopped with it decline the vote
 ERASE_S: Final = 1.0  # between two questions whether the group still needs a node that may not hold the store
 ERASE_LATE_S: Final = 30.0  # then it is reported
 STRONG_STORE: Final = "strong store"  # the source of that incident
@@ -518,18 +518,15 @@ class StrongService:
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
-    def decline_votes(self) -> None:
-        """Call this when the node begins to leave. A vote that a learner gets now would be lost with it."""
-        if self.member is not None and self._own not in self.member.status().configuration.electorate:
-            self._announce(tenure=Tenure.NO_VOTE)
-
     async def leave(self) -> bool:
         """Leave the group. A leader first transfers its leadership, so that the others need not detect its absence.
 
         If the remaining voters would be no majority without this node, it gives up its vote before that. Returns
         whether other nodes have votes.
         """
-        if self.member is not None:
+        if self.member is not None and self._own not in self.member.status().configuration.electorate:
+            self._announce(tenure=Tenure.NO_VOTE)  # a vote that it gets now would be lost with it
+        elif self.member is not None:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
@@ -552,7 +549,7 @@ class StrongService:
     async def _give_up_vote(self, member: Member, wait_s: float) -> None:
         """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
         voters = list(member.status().configuration.electorate)
-        if self._own not in voters or not self.successors():
+        if not self.successors():
             return
         if len(voters) > 1:
             await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", wait_s).put(b"", ttl_s=LEAVING_S)
