@@ -33,7 +33,7 @@ from tests.control.mesh import (
     without_name_server,
 )
 from zmesh.control import thread as control
-from zmesh.control.connections import PeerRoutes
+from zmesh.control.connections import PeerRoutes, Reactor
 from zmesh.control.members import Members
 from zmesh.core.introduction import NO_ANSWER
 from zmesh.core.membership.messages import AgentRecord
@@ -277,11 +277,14 @@ def test_a_node_that_stood_still_says_why(
         wait_for(is_said, "it is said", seen=a.incidents)  # a busy machine may stop it for another reason first
 
 
-def test_a_node_goes_on_after_a_watched_socket_was_closed(mesh: Mesh) -> None:
-    def close_without_unwatching(loop: control.ControlLoop) -> None:
-        with a.context.socket(zmq.PAIR) as forgotten:
-            loop._reactor.watch(forgotten, lambda: None)
+def test_a_node_goes_on_after_a_watched_socket_was_closed(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    reactor = Reactor()
 
+    def close_without_unwatching(_loop: control.ControlLoop) -> None:
+        with a.context.socket(zmq.PAIR) as forgotten:
+            reactor.watch(forgotten, lambda: None)
+
+    monkeypatch.setattr(control, "Reactor", iter((reactor, Reactor())).__next__)
     with Node(mesh.identity("a"), timings=EAGER) as a, Node(mesh.identity("b"), timings=EAGER) as b:
         a.plane.call(close_without_unwatching)
         wait_for(lambda: a.incidents("internal_error"), "it is said")
@@ -289,12 +292,12 @@ def test_a_node_goes_on_after_a_watched_socket_was_closed(mesh: Mesh) -> None:
         wait_until_all_see_all(a, b)
 
 
-def test_a_node_whose_poll_always_fails_says_so_and_can_be_stopped(mesh: Mesh) -> None:
-    def fail(_timeout_s: float) -> None:
+def test_a_node_whose_poll_always_fails_says_so_and_can_be_stopped(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_reactor: Reactor, _timeout_s: float) -> None:
         raise OSError("planted")
 
+    monkeypatch.setattr(Reactor, "wait", fail)
     with Node(mesh.identity("a")) as a:
-        a.plane.call(lambda loop: setattr(loop._reactor, "wait", fail))
         wait_for(lambda: a.incidents("internal_error"), "it is said")
     assert [incident.source for incident in a.incidents("internal_error")] == ["OSError: planted"]
 

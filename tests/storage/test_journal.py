@@ -18,6 +18,7 @@ from zmesh.storage import journal as journals
 from zmesh.storage.files import JournalLoss
 from zmesh.storage.journal import Journal, wait_for
 from zmesh.storage.messages import MESSAGES_FILE, OutboxTable
+from zmesh.storage.reserve import JournalReserve
 
 CHILD = """
 import sys
@@ -195,7 +196,9 @@ def test_a_listener_that_fails_takes_nothing_from_the_others(tmp_path: Path) -> 
         assert told.values == ["b"]
 
 
-def test_errors_on_the_journal_s_thread_are_raised_where_callbacks_run_and_stop_nothing(tmp_path: Path) -> None:
+def test_errors_on_the_journal_s_thread_are_raised_where_callbacks_run_and_stop_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     told, raised = Told(), []
 
     def call(function: Callable[..., object], *arguments: object) -> None:
@@ -208,7 +211,7 @@ def test_errors_on_the_journal_s_thread_are_raised_where_callbacks_run_and_stop_
         raise ValueError("planted")
 
     def fill_the_disk(_connection: sqlite3.Connection) -> None:
-        journal._reserve.empty_log = fail
+        monkeypatch.setattr(JournalReserve, "empty_log", fail)
         journal.claim(2**60)
 
     with opened(tmp_path / "j", call=call) as journal:
@@ -218,7 +221,7 @@ def test_errors_on_the_journal_s_thread_are_raised_where_callbacks_run_and_stop_
         assert (told.values, raised) == (["a"], ["planted"])
         with pytest.raises(JournalError, match="full"):
             journal.run(fill_the_disk)
-        del journal._reserve.empty_log
+        monkeypatch.undo()
         journal.run(note("c"))
         assert (notes(journal), raised) == (["a", "b", "c"], ["planted"] * 2)
 
