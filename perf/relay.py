@@ -140,12 +140,16 @@ def laptop_sleeps(internet: Internet, mesh: Residents) -> float:
     return back_after(time.monotonic(), laptop, desk)
 
 
-def laptop_moves(before: str, after: str, internet: Internet, mesh: Residents) -> float:
+def laptop_moves(before: str, after: str, internet: Internet, mesh: Residents, offline_s: float = 0.0) -> float:
     """On the "lan" it is beside the server, and the desk can dial it."""
     mesh.start("server", internet.machine())
     routers = [None if place == "lan" else internet.router() for place in (before, after)]
     laptop, desk = mesh.start("laptop", internet.machine(routers[0])), at_home(internet, mesh, "desk")
     both_ways("talk", laptop, desk)
+    if offline_s:
+        laptop.machine.run_ip("addr", "flush", "dev", laptop.machine.LINK)
+        laptop.machine.link_down()
+        time.sleep(offline_s)
     internet.move(laptop.machine, routers[1])
     return back_after(time.monotonic(), laptop, desk)
 
@@ -168,6 +172,8 @@ EVENTS: dict[str, Event] = {
     "back/lan-to-nat": partial(laptop_moves, "lan", "nat"),
     "back/nat-to-nat": partial(laptop_moves, "nat", "nat"),
     "back/nat-to-lan": partial(laptop_moves, "nat", "lan"),
+    "back/lan-offline-nat": partial(laptop_moves, "lan", "nat", offline_s=SLEEP_S),
+    "back/nat-offline-nat": partial(laptop_moves, "nat", "nat", offline_s=SLEEP_S),
     "back/router-forgets": router_forgets,
 }
 GOALS = (
@@ -194,7 +200,7 @@ def main(argv: list[str]) -> int:
         sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
     results = Results(GOALS, options)
     for peer in PEERS:
-        if results.wants(case := f"speed/{peer}"):
+        if not options.round_trip_ms and results.wants(case := f"speed/{peer}"):  # they would only show the delay
             relayed = Contender("zmesh", "relayed", partial(speed, peer, options, is_direct=False))
             direct = Contender("mapped", "direct", partial(speed, peer, options, is_direct=True))
             run_interleaved(results, case, [relayed, direct], options.runs)

@@ -18,7 +18,7 @@ from zmesh.core.membership.messages import Alive, MemberEventKind, NodeRecord, V
 from zmesh.core.membership.view import record_hash_of
 from zmesh.errors import ProtocolViolation
 from zmesh.incidents import IncidentLog
-from zmesh.interfaces import ControlAddress, PeerNotice
+from zmesh.interfaces import ControlAddress, PeerNotice, Way
 from zmesh.wire.control import encode_membership, encode_record
 
 Kind = MemberEventKind
@@ -111,6 +111,20 @@ def test_a_restart_is_told_even_if_it_changes_before_its_record_is_here(told: To
     told.member_notices.record(alive(changed, 2), data(changed))
     assert told.kinds == [Kind.JOINED, Kind.RESTARTED]
     assert told.notices[-1].event.record == changed
+
+
+@pytest.mark.parametrize(("kind", "incarnation"), [(Kind.CHANGED, 5), (Kind.RESTARTED, 6)])
+def test_a_new_relay_of_the_same_start_is_told_before_its_record(told: Told, kind: Kind, incarnation: int) -> None:
+    meet(told)
+    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.record(alive(RECORD), data(RECORD))
+    later = replace(RECORD, incarnation=incarnation, version=2)
+    told.member_notices.member(kind, alive(later, 2), "")
+    told.links.set_route("b", ControlAddress("b through server", 1, b"key", Way(relay="server")))
+    told.member_notices.settle("b")
+    told.member_notices.record(alive(later, 2), data(later))
+    early = [(Kind.CHANGED, RECORD, "server")] if kind is Kind.CHANGED else []
+    assert [(n.event.kind, n.event.record, n.way.relay) for n in told.notices[1:]] == [*early, (kind, later, "server")]
 
 
 def test_one_that_was_removed_and_comes_back_as_itself_has_recovered(told: Told) -> None:

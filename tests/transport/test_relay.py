@@ -6,6 +6,7 @@ import asyncio
 import random
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -22,7 +23,7 @@ from zmesh.process.forks import direct_descriptors
 from zmesh.process.tasks import Tasks
 from zmesh.security.proofs import PROOF_BYTES
 from zmesh.transport.relay import pipes, stand_ins
-from zmesh.transport.relay.client import ask_relay
+from zmesh.transport.relay.client import Line, ask_relay
 from zmesh.transport.relay.pipes import Pipes, dial, hear, own, release, say
 from zmesh.transport.relay.server import RelayLimits, RelayRefused
 from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
@@ -300,6 +301,26 @@ async def test_a_silent_guest_is_dismissed_and_one_that_runs_dials_again():
         guest = made.add("guest")
         guest.thread.hold("relay", made.offset, INCARNATION)
         await until(lambda: sum(state.is_up for state in guest.states) >= 2, "the guest has a second line")
+
+
+@in_loop
+async def test_a_silent_line_is_given_up_early_if_the_relays_machine_answers():
+    """The relay is frozen, or a router has forgotten the line. The patience, 16 pings, is for a way that is slow."""
+    loop, keys, tasks = asyncio.get_running_loop(), zmq.curve_keypair(), Tasks(IncidentLog(print))
+    async with AsyncExitStack() as stack:
+        listener = stack.enter_context(socket.create_server((HOST, 0)))
+        listener.setblocking(False)
+        relay = ControlAddress(HOST, listener.getsockname()[1], keys[0])
+        owner = SimpleNamespace(line_changed=lambda _: None)
+        line = Line("relay", 0, INCARNATION, keys, owner, Pipes(loop), tasks, 8.0)
+        using = asyncio.create_task(line.use(await dial(relay.host, relay.port), relay))
+        frozen = stack.enter_context((await loop.sock_accept(listener))[0])
+        stack.push_async_callback(tasks.close)
+        await using
+        pings = b""
+        while more := await loop.sock_recv(frozen, 100):
+            pings += more
+        assert 0 < len(pings) < 16
 
 
 def joined(all_pipes, stack):

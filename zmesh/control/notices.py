@@ -96,9 +96,11 @@ class MemberNotices:
         """Send the notice that is due for this member, if everything is known."""
         member = self._members.get(node_id)
         route = self._route_of(node_id)
-        if member is None or member.record is None or (route is None and not self._is_wide()):
+        if member is None or (route is None and not self._is_wide()):
             return
-        if member.pending is not None:
+        if member.record is None and not _need_not_wait(member, route):
+            return
+        if member.pending is not None and member.record is not None:
             kind, reason, member.pending, member.reason = member.pending, member.reason, None, ""
             member.announced = member.record
             self._give(kind, member.announced, reason)
@@ -141,3 +143,12 @@ class MemberNotices:
                 way=route.way if route is not None else DIRECT,
             )
         )
+
+
+def _need_not_wait(member: _KnownMember, route: ControlAddress | None) -> bool:
+    """Whether to report a route with the earlier record: the new one may have to come by that route, which is slow.
+
+    That is for new relays, and for new connections after a change of this node's network. A start keeps its ports.
+    """
+    is_same_start = member.announced is not None and member.announced.incarnation == member.alive.incarnation
+    return is_same_start and route is not None and route.way != DIRECT

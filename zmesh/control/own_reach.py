@@ -37,6 +37,7 @@ QUESTION_S: Final = 10.0  # for an answer, which may include an introduction
 UNCONNECTED_S: Final = 2.0  # for the connection
 NO_ROUTE_S: Final = 0.1  # between two looks whether a node that is to be asked has answered an introduction
 SPREAD_S: Final = 0.02  # for each member of a wide mesh: all of them ask a new relay
+MOVED_S: Final = 30.0  # after a change of the addresses, in which a NAT is taken to be new
 MAX_WATCHED: Final = 64
 
 
@@ -81,6 +82,7 @@ class OwnReach:
         self._unheard: dict[str, tuple[int, Contact]] = {}  # those of them that were not, and are no members here
         # A node that joins from behind a NAT, and announces no other address, need not wait until dialling it fails.
         self._in_a_hurry = ""  # the peer that is then asked to relay
+        self._moved_until = 0.0  # the same for one that has just come to such a network
         self._known_relays: set[str] = set()  # that relay for other members, and were asked or are about to be
 
     def awaited(self) -> set[str]:
@@ -98,17 +100,26 @@ class OwnReach:
             wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.slowness
             wait_s += self._members.machine.interval_s if contact.node_id in view.members else 0.0
             self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
-            if is_behind_nat and len(view) == 1 and set(own.hosts) <= set(usable_addresses()):
-                self._in_a_hurry = contact.node_id
+            has_moved = self._clock() < self._moved_until
+            if is_behind_nat and (len(view) == 1 or has_moved) and set(own.hosts) <= set(usable_addresses()):
+                if len(view) == 1:
+                    self._in_a_hurry = contact.node_id
+                elif any(each.node_id == contact.node_id for each in relaying(self._members)):
+                    self._moved_until = 0.0
+                    self._do(self._choice.follow(self._clock(), contact))
 
     def record_came(self, record: NodeRecord) -> None:
         """Handle the record of a member. Its relays may be unable to dial this node too."""
         view, own = self._members.view, self._members.record
         for via in record.via:
             relay = view.members.get(via.relay)
-            if relay is None or relay.contact.machine == own.machine:
+            if relay is None:
                 continue
-            if record.machine == own.machine and not own.via:
+            if relay.contact.machine == own.machine:
+                # A server's firewall or mapping often has only the ports of its first node, and a client is in a hurry.
+                if own.client and record.machine != own.machine:
+                    self._do(self._choice.follow(self._clock(), relay.contact))
+            elif record.machine == own.machine and not own.via:
                 self._do(self._choice.follow(self._clock(), relay.contact))
             elif not view.is_near and via.relay not in self._known_relays:  # it may not be a neighbour
                 self._known_relays.add(via.relay)
@@ -123,8 +134,10 @@ class OwnReach:
         self._do(self._choice.revoked(node_id))
 
     def start_anew(self, *, has_moved: bool) -> None:
-        """Handle a new incarnation of this node, or the loss of one of its addresses."""
+        """Handle a new incarnation of this node, or a change of its network."""
         self._known_relays.clear()
+        if has_moved:
+            self._moved_until = self._clock() + MOVED_S
         for question in self._questions[:]:
             self._end(question, None)
         self._do([*([Reconnect()] if has_moved else []), *self._choice.start_anew(self._clock())])

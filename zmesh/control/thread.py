@@ -33,6 +33,7 @@ from zmesh.control.own_reach import OwnReach
 from zmesh.control.peer_reach import PeerReach
 from zmesh.core.introduction import DialBack
 from zmesh.core.membership.messages import NodeRecord, RecordChanges, Via, addresses_of, contact_of
+from zmesh.discovery.addresses import is_loopback
 from zmesh.errors import check
 from zmesh.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.interfaces import ControlAddress, ControlNotice, Loads, RelaysNotice, SharedPlaneState
@@ -591,7 +592,9 @@ class ControlLoop:
         self.members.update_record(before.changed(**changes))
         if "incarnation" in changes:
             self.introductions.ask_again()
-        has_moved = not set(before.hosts).issubset(self.members.record.hosts)
+        hosts = self.members.record.hosts
+        is_online_again = all(map(is_loopback, before.hosts)) and not all(map(is_loopback, hosts))
+        has_moved = is_online_again or not set(before.hosts).issubset(hosts)
         if has_moved or "incarnation" in changes:
             self.own_reach.start_anew(has_moved=has_moved)
 

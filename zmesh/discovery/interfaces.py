@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import errno
 import os
 import socket
 from collections.abc import Iterator
@@ -100,9 +101,17 @@ class InterfaceNews:
                     await has_come.wait()
         finally:
             loop.remove_reader(self._socket.fileno())
-        with suppress(OSError):  # all are read, or too many have come
-            while self._socket.recv(1):  # the rest of each notice is dropped
-                pass
+        self.take()
+
+    def take(self) -> bool:
+        """Whether there was a notice since the last call."""
+        has_come = False
+        try:
+            while self._socket is not None and self._socket.recv(1):  # the rest of each notice is dropped
+                has_come = True
+        except OSError as error:  # all are read, or too many have come
+            return has_come or error.errno == errno.ENOBUFS
+        return has_come
 
     def close(self) -> None:
         if self._socket is not None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import suppress
+import time
+from contextlib import closing, suppress
 from typing import Final, Protocol
 
+from zmesh.discovery.interfaces import InterfaceNews
 from zmesh.interfaces import ControlAddress
 from zmesh.process.tasks import Tasks
 from zmesh.security.proofs import PROOF_BYTES, DiallerProof
@@ -28,8 +30,12 @@ from zmesh.wire.relay import (
 CONNECT_S: Final = 2.5  # then a new attempt begins: TCP's own pauses grow, and the network may be back by now
 REQUEST_S: Final = 12.0  # a call includes the guest's connection and handshake
 REDIAL_S: Final = 0.25
-PINGS: Final = 4  # without an answer, after which a line is given up
-MAX_PING_S: Final = 1.0
+PINGS: Final = 4  # at least, without an answer, after which a line is given up
+MAX_PING_S: Final = 0.5
+GRACE_SHARE: Final = 1 / 16  # of the patience: for an answer on a line in doubt, once a new connection has worked
+DOUBT_AFTER: Final = 3  # times that grace, of silence
+LAST_LOOK_S: Final = 0.02  # after the grace: this thread may have stood still, and not read the answer
+SLEPT_S: Final = 5.0  # by the wall clock between two pings: the machine has slept, or the process was stopped
 MAX_ANSWERS: Final = 1024  # calls that a guest has at one relay
 
 
@@ -86,36 +92,40 @@ class Line:
         self._pipes, self._tasks = pipes, tasks
         self._ping_s = min(patience_s / PINGS, MAX_PING_S)
         self._pings = round(patience_s / self._ping_s)
-        self._unanswered = self._answering = 0
+        self._grace_s = max(self._ping_s, patience_s * GRACE_SHARE)
+        self._unanswered = self._answering = self._heard = 0
 
     async def keep(self) -> None:
         """Runs until it is cancelled."""
         while True:
-            failure = ""
+            failure, heard = "", self._heard
             try:
                 relay = self._owner.find_relay(self.relay, self.offset)
                 line = await ask_relay(self._keys, relay, RelayRequest(Wish.STAY, self._incarnation))
             except OSError as error:
                 failure = _explained(error)
             else:
-                await self._use(line, relay)
+                await self.use(line, relay)
             self._change(is_up=False, failure=failure)
-            await asyncio.sleep(REDIAL_S)
+            if self._heard - heard < PINGS:  # a line that has worked for a while is replaced at once
+                await asyncio.sleep(REDIAL_S)
 
     def _change(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
         if (is_up, is_busy, failure) != (self.is_up, self.is_busy, self.failure):
             self.is_up, self.is_busy, self.failure = is_up, is_busy, failure
             self._owner.line_changed(self)
 
-    async def _use(self, line: socket.socket, relay: ControlAddress) -> None:
+    async def use(self, line: socket.socket, relay: ControlAddress) -> None:
+        """Ping, and answer rings, until this connection ends. Releases it."""
         self._unanswered = 0
         self._change(is_up=True)
-        pinging = self._tasks.spawn(self._ping(line), "pings to a relay")
+        pinging = self._tasks.spawn(self._ping(line, relay), "pings to a relay")
         try:
             with suppress(OSError, ValueError):
                 while True:
                     signal = decode_signal(await hear(line, SIGNAL_BYTES))
                     self._unanswered = 0
+                    self._heard += 1
                     if signal.word is not Word.RING:
                         self._change(is_up=True, is_busy=signal.word is Word.BUSY)
                     elif self._answering + self._pipes.of_owner[self] < MAX_ANSWERS:
@@ -126,15 +136,42 @@ class Line:
             release(line)
             self._pipes.close_of(self)
 
-    async def _ping(self, line: socket.socket) -> None:
+    async def _ping(self, line: socket.socket, relay: ControlAddress) -> None:
         """Pings are counted, and not the time, so that a pause of this process is not taken for one of the relay."""
-        with suppress(OSError):
-            while self._unanswered < self._pings:
-                say(line, PING)
-                self._unanswered += 1
-                await asyncio.sleep(self._ping_s)
-        with suppress(OSError):
-            line.shutdown(socket.SHUT_RDWR)
+        in_doubt = asyncio.Event()
+        checking = self._tasks.spawn(self._check(line, relay, in_doubt), "check of a line")
+        try:
+            with suppress(OSError), closing(InterfaceNews()) as news:
+                while self._unanswered < self._pings:
+                    say(line, PING)
+                    self._unanswered += 1
+                    sent_at = time.time()
+                    await asyncio.sleep(self._ping_s)
+                    is_silent = self._unanswered * self._ping_s >= DOUBT_AFTER * self._grace_s
+                    if news.take() or is_silent or time.time() - sent_at > SLEPT_S:
+                        in_doubt.set()
+        finally:
+            checking.cancel()
+        _end(line)
+
+    async def _check(self, line: socket.socket, relay: ControlAddress, in_doubt: asyncio.Event) -> None:
+        """End a line that stays silent although the relay's machine answers a new connection.
+
+        Patience is for a slow or broken way. It does not help if the way is fine, and a router has forgotten the line,
+        this machine is in another network, or the relay is frozen.
+        """
+        while True:
+            await in_doubt.wait()  # it is set just before a ping is sent
+            heard = self._heard
+            while self._heard == heard:
+                if await _answers(relay):
+                    break
+                await asyncio.sleep(REDIAL_S)
+            await asyncio.sleep(self._grace_s)
+            await asyncio.sleep(LAST_LOOK_S)
+            in_doubt.clear()
+            if self._heard == heard:
+                _end(line)
 
     async def _answer(self, relay: ControlAddress, port: int, number: int) -> None:
         try:
@@ -143,6 +180,21 @@ class Line:
                 await self._owner.take_call(connection, port, self)
         finally:
             self._answering -= 1
+
+
+def _end(line: socket.socket) -> None:
+    with suppress(OSError):
+        line.shutdown(socket.SHUT_RDWR)
+
+
+async def _answers(relay: ControlAddress) -> bool:
+    """Whether its machine accepts or refuses a connection."""
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            release(await dial(relay.host, relay.port))
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return True
 
 
 def _explained(error: OSError) -> str:
