@@ -12,6 +12,7 @@ import pytest
 
 import zmesh
 from tests.testing.directed import directed
+from zmesh.core.membership.messages import Via
 from zmesh.functions.catalog import hash_of
 
 ANNOUNCED_S = 1.0
@@ -157,6 +158,23 @@ async def test_a_function_of_a_node_that_has_just_started_is_found_and_a_mistake
     with pytest.raises(zmesh.UnknownFunction):
         await call(a, "ad", 1)
     assert mesh.now - began < 0.01
+
+
+@pytest.mark.parametrize("via", [(), (Via("server", 8, 1),)])
+@directed
+async def test_only_a_young_node_waits_for_a_silent_worker_and_only_for_a_relayed_one(mesh, via):
+    b = await mesh.node("b")
+    await serve(b, add)
+    await b.call(lambda: b.network._joined._change_record(via=via))
+    a = await mesh.node("a")
+    for is_young in (True, False):
+        await asyncio.sleep(0.5 if is_young else 5.0)
+        with mesh.paused("b"):
+            await asyncio.sleep(1.5)
+            calling = asyncio.ensure_future(call(a, add, 1))
+            await asyncio.sleep(0.2)
+        (outcome,) = await asyncio.gather(calling, return_exceptions=True)
+        assert outcome == 2 if via and is_young else "which is silent" in str(outcome)
 
 
 # -- errors ------------------------------------------------------------------------------------------------------------

@@ -202,7 +202,9 @@ class BaseRemote(RemoteFunction):
             return None
         node, timeout_s = self._functions.node(), options.get("timeout_s", inf)
         began = node.plane.runtime.clock()
-        if node.registry.is_offered(to.name) or not await self._functions.catalog.wait_for(to.name, timeout_s):
+        catalog = self._functions.catalog
+        wait = catalog.wait_until_heard if node.registry.is_offered(to.name) else catalog.wait_for
+        if not await wait(to.name, timeout_s):
             return None
         left_s = max(timeout_s - (node.plane.runtime.clock() - began), LEAST_TIMEOUT_S)
         return options | ({"timeout_s": left_s} if left_s < inf else {})

@@ -31,6 +31,7 @@ FETCH_S: Final = 10.0  # for the answer of one agent
 CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without its answer, they are checked at the start
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
 YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
+WAY_BACK_S: Final = 5.0  # after its start, a node may still lack the relay by which workers answer it
 PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without a look at all workers
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
@@ -106,6 +107,22 @@ class Catalog:
                 if abs(age_s) < YOUNG_S:  # its clock may be ahead
                     await registry._wait(lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), "")
         return registry.is_offered(name)
+
+    async def wait_until_heard(self, name: str, timeout_s: float) -> bool:
+        """Wait if all workers are silent, and may have no way to this new node yet. Returns whether one is heard."""
+        registry = self._registry
+
+        def is_heard() -> bool:
+            return any(not worker.is_silent for worker in self.workers(name))
+
+        workers = {worker.node_id for worker in self.workers(name)}
+        nodes = [node for node in registry.nodes() if node.is_self or node.node_id in workers]
+        age_s = (self._runtime.wall_ms() - max(node.incarnation for node in nodes if node.is_self)) / 1000
+        if is_heard() or not (workers and 0 <= age_s < WAY_BACK_S and any(node.relays for node in nodes)):
+            return False
+        with suppress(RequestTimeout):
+            await registry._wait(is_heard, min(WAY_BACK_S - age_s, timeout_s), "")
+        return is_heard()
 
     def parameters(self, name: str) -> list[str] | None:
         """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
