@@ -9,11 +9,14 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
+from perf._servers import node_port
 from tests.control.mesh import Mesh, Node, wait_for, wait_until_all_see_all, wait_until_heard
 from zmesh.control.connections import client_socket
 from zmesh.control.direct import DirectChecks, Finding
-from zmesh.core.introduction import Asking
+from zmesh.control.members import Members
+from zmesh.core.introduction import OWN_ADDRESS, Asking
 from zmesh.core.membership.messages import NodeRecord, RelayPart, Via, addresses_of, contact_of, relays_of
+from zmesh.model import now_ms
 from zmesh.transport.relay.pipes import Pipes
 from zmesh.wire.control import decode_answer, encode_introduction
 
@@ -49,10 +52,16 @@ def problems(node):
     return {each.kind: each.reason for each in node.plane.problems()}
 
 
-def dial_back(node, other):
+def wait_for_finding(node, other, is_expected):
+    """Have the other node dial back. On a machine that stalls, a question or a check may time out."""
     answers = queue.SimpleQueue()
-    node.plane.call(lambda loop: loop.own_reach.ask_to_dial(other.name, answers.put))
-    return answers.get(timeout=60)
+
+    def is_found():
+        node.plane.call(lambda loop: loop.own_reach.ask_to_dial(other.name, answers.put))
+        answer = answers.get(timeout=60)
+        return answer is not None and answer.trouble is not None and is_expected(answer.trouble)
+
+    wait_for(is_found, f"{other.name} has dialled back")
 
 
 def test_a_contact_carries_relays_and_addresses_as_names_that_no_name_server_is_asked_for():
@@ -71,7 +80,7 @@ def test_nodes_that_can_dial_each_other_start_no_relay(start):
     one, other = start("one"), start("other")
     other.dial(one)
     wait_until_all_see_all(one, other)
-    assert dial_back(other, one).trouble == ""
+    wait_for_finding(other, one, lambda trouble: trouble == "")
     assert not one.plane.relays.is_running
     assert not other.plane.relays.is_running
 
@@ -107,18 +116,34 @@ def test_two_hidden_nodes_that_have_a_view_of_their_own_join_a_server(start):
 
 
 def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(start, monkeypatch):
-    server, busy = start("server"), start("busy")
-    busy.dial(server)
-    wait_until_all_see_all(server, busy)
+    server, busy = start("server"), start("busy")  # they do not meet: a question of their own would count too
 
     def too_slow(_checks, _contact, _wait_s, done):
         done(Finding(None, "no answer", may_be_busy=True))
         return True
 
     monkeypatch.setattr(DirectChecks, "check", too_slow)
-    answers, request = queue.SimpleQueue(), replace(server.plane.loop.introductions.request(), asking=Asking.DIAL_BACK)
-    busy.plane.call(lambda loop: [loop.peer_reach.answer(request, answers.put) for _ in range(3)])
+    answers, request = queue.SimpleQueue(), replace(busy.plane.loop.introductions.request(), asking=Asking.DIAL_BACK)
+    server.plane.call(lambda loop: [loop.peer_reach.answer(request, answers.put) for _ in range(3)])
     assert [answers.get(timeout=60).trouble for _ in range(3)] == [None, None, "no answer"]
+
+
+def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firewall_is_blamed(start, monkeypatch):
+    """Many homes and containers have the same private addresses. So an introduction fails at once."""
+    blamed, introduction_failed = [], Members.introduction_failed
+
+    def while_it_is_heard(members, node_id, reason):
+        members.heard_ms[node_id], before = now_ms(), problems(server).keys()
+        introduction_failed(members, node_id, reason)
+        if reason == OWN_ADDRESS:
+            blamed.append("one_sided" in problems(server).keys() - before)
+
+    monkeypatch.setattr(Members, "introduction_failed", while_it_is_heard)
+    server = start("server", host=NOWHERE[0], hosts=NOWHERE, port=node_port(), relay_part=RelayPart.DECLINES)
+    laptop = start("laptop", hosts=NOWHERE * 2, port=server.port)  # a single host would need no introduction
+    laptop.plane.dial([(NOWHERE[0], server.port)], True)
+    wait_for(lambda: blamed, "the server has dialled itself")
+    assert not blamed[0]
 
 
 def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(start):
@@ -126,7 +151,7 @@ def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(sta
     start("twin", host=NOWHERE[0], hosts=NOWHERE, port=laptop.port)
     laptop.dial(server)
     wait_until_all_see_all(server, laptop)
-    assert "another node has that address" in dial_back(laptop, server).trouble
+    wait_for_finding(laptop, server, lambda trouble: "another node has that address" in trouble)
     wait_until_heard(laptop, server)
 
 
@@ -134,8 +159,8 @@ def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(sta
 def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
     server, laptop = start("server", relay_part=RelayPart.DECLINES), start("laptop", hosts=NOWHERE)
     laptop.dial(server)
-    wait_for(lambda: "not_dialled" in problems(laptop) and "one_sided" in problems(server), "both have a problem")
-    assert "--no-relay" in problems(laptop)["not_dialled"]
+    wait_for(lambda: "--no-relay" in problems(laptop).get("not_dialled", ""), "the laptop says why")
+    wait_for(lambda: "--no-relay" in problems(server).get("one_sided", ""), "the server says why")
     keys = laptop.identity
     with client_socket(laptop.context, keys.curve_public, keys.curve_secret, keys.gate_public) as dealer:
         dealer.connect(f"tcp://127.0.0.1:{server.port}")

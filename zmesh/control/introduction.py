@@ -29,7 +29,7 @@ from zmesh.control.connections import Reactor, Resolver, client_socket, is_liter
 from zmesh.control.members import Members
 from zmesh.core.introduction import (
     MAX_DETAIL,
-    NO_ANSWER,
+    OWN_ADDRESS,
     AdmissionDelay,
     Asking,
     CloseDial,
@@ -686,7 +686,7 @@ class Introductions:
         if isinstance(answer, Welcome):
             self._on_welcome(dial, address, answer)
         elif isinstance(answer, Rejection) and answer.code == "self":
-            self._do(self._dialler.rejected(self._clock(), dial, "self", NO_ANSWER))
+            self._do(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
         elif isinstance(answer, Rejection) and answer.code == "superseded":
             self._on_superseded(dial, address, answer)
         elif isinstance(answer, Rejection):
@@ -721,7 +721,7 @@ class Introductions:
             reason = f"the certificate is for {verified.name}, not {contact.node_id}"
             self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
         elif refused == "self":
-            self._do(self._dialler.rejected(self._clock(), dial, "self", NO_ANSWER))
+            self._do(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
         elif refused and self._members.ended_in(contact) == contact.incarnation:  # its goodbye overtook its welcome
             self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
         elif refused:

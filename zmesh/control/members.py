@@ -18,7 +18,7 @@ from zmesh.control.admission import AdmittedNode, AllowList
 from zmesh.control.connections import GOODBYE_LINGER_MS, ControlLinks, PeerRoutes, PortProbes, Reactor, receive_frames
 from zmesh.control.crowd import NEWCOMER_S, Crowd, FirstWord
 from zmesh.control.notices import ENDS, MemberNotices
-from zmesh.core.introduction import NO_ANSWER
+from zmesh.core.introduction import NO_ANSWER, OWN_ADDRESS
 from zmesh.core.membership.machine import Membership
 from zmesh.core.membership.messages import (
     Alive,
@@ -76,6 +76,8 @@ CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is record
 T = TypeVar("T")
 GONE_MS: Final = 60_000  # a node that gets no answer from this one leaves its view, and comes back, again and again
 LOST_AT_ONCE: Final = 8  # one that answers is enough
+SETTLE_S: Final = 5.0  # for a node that cannot be dialled to find a relay, before that is reported
+MAX_UNREACHED: Final = 256
 HEARD_MS: Final = 1500  # a node heard within this time is alive: an introduction takes longer than this to fail
 
 
@@ -211,6 +213,7 @@ class Members:
         self._probes = PortProbes(reactor, clock, settings.probe_wait_s, self._port_probed)
         self._senders: dict[int, str] = {}  # the senders' names, by the file descriptors of their connections
         self._goodbye_ms: dict[str, int] = {}  # when nodes have last left; forgotten with ``heard_ms``
+        self._unreached: dict[str, tuple[float, Contact]] = {}  # see ``doubt_way``; since when
         self.strangers: dict[str, float] = {}  # the times since when nodes have been admitted without being members
         self._forget_after_s = settings.forget_after_s
         self._returning: dict[str, float] = {}  # when frames from expelled names are accepted again
@@ -396,6 +399,7 @@ class Members:
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
         self._routes.review(self.machine.state.settings.slowness)
+        self._review_unreached(now)
         for node_id in self._incidents.sources(IncidentKind.ONE_SIDED):
             if node_id not in view.members and self.heard_ms.get(node_id, 0) < now_ms() - GONE_MS:
                 self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
@@ -437,6 +441,8 @@ class Members:
         """Handle a node to which we have introduced ourselves, and which answered at ``route``."""
         self.allowed.admit(verified, certificate)
         self._routes.met(contact, route)
+        if route.way.relay:  # which leads to all its ports; in a wide mesh, no control connection may follow
+            self._unreached.pop(contact.node_id, None)
         self._incidents.end(IncidentKind.ONE_SIDED, source=contact.node_id)
         self._notices.settle(contact.node_id)
         self._meet(contact)
@@ -460,9 +466,26 @@ class Members:
         member = self.machine.view.members.get(node_id)
         # A node that is taken for dead goes on greeting this one, which may have stood still at the first failure.
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
-        if tried is None or not is_current or reason != NO_ANSWER:
+        if tried is None or not is_current or reason not in (NO_ANSWER, OWN_ADDRESS):
             return
-        self.cannot_dial(tried)
+        if reason == OWN_ADDRESS or relays_of(tried):  # it has had no time to find a relay, or to return to its own
+            self.doubt_way(tried)
+        else:
+            self.cannot_dial(tried)
+
+    def doubt_way(self, contact: Contact) -> None:
+        """Report a node that cannot be dialled now, unless there is a way to it within ``SETTLE_S``."""
+        if len(self._unreached) < MAX_UNREACHED:
+            self._unreached.setdefault(contact.node_id, (self._clock(), contact))
+            self.has_news = True
+
+    def _review_unreached(self, now: float) -> None:
+        for node_id, (since, contact) in list(self._unreached.items()):
+            if self._links.connected_route(node_id) is not None:
+                del self._unreached[node_id]
+            elif now - since > SETTLE_S * self.machine.state.settings.slowness:
+                del self._unreached[node_id]
+                self.cannot_dial(contact)
 
     def cannot_dial(self, contact: Contact) -> None:
         """Report a node to which there is no way, if it is heard, and not only by the last frames before a goodbye."""

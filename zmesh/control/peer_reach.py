@@ -14,7 +14,7 @@ from zmesh.config import PORTS_PER_NODE, MembershipSettings
 from zmesh.control.connections import ControlLinks
 from zmesh.control.direct import DirectChecks, Finding
 from zmesh.control.introduction import Introductions
-from zmesh.control.members import Members
+from zmesh.control.members import MAX_UNREACHED, Members
 from zmesh.core.backoff import Backoff
 from zmesh.core.introduction import MAX_DETAIL, MAX_HINTS, Asking, DialBack, IntroductionRequest
 from zmesh.core.membership.messages import Contact, NodeRecord, RelayPart, relays_of
@@ -23,9 +23,7 @@ from zmesh.transport.relay.thread import RelayThread
 
 LOOK_AGAIN: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
 CONNECT_S: Final = 2.5  # for a connection of such a look: nobody waits for it, and a first packet may be lost
-SETTLE_S: Final = 5.0  # for a node that cannot be dialled to find a relay, before that is reported
 BUSY_TIMES: Final = 3  # then it is no busy node, but a proxy that accepts every connection
-MAX_UNREACHED: Final = 256
 
 
 class PeerReach:
@@ -46,8 +44,7 @@ class PeerReach:
         self._members, self._links, self._introductions, self._thread = members, links, introductions, thread
         self._checks, self._settings, self._incidents, self._clock = checks, settings, incidents, clock
         self._looks: dict[str, tuple[float, int]] = {}  # by relayed node: the next look, and the number of looks
-        self._unreached: dict[str, tuple[float, Contact]] = {}  # nodes that were told so, and since when
-        self._troubles: dict[str, tuple[int, str]] = {}  # the last nodes that were told so: incarnation, and why
+        self._troubles: dict[str, tuple[int, str]] = {}  # the last nodes that cannot be dialled: incarnation, and why
         self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
         self._offset = 0  # of this node's port for relaying, once it is open
 
@@ -64,10 +61,9 @@ class PeerReach:
                 self._busy[contact.node_id] = times
                 reply(DialBack(offers_relay=offers))
                 return
-            if finding.trouble and len(self._unreached) < MAX_UNREACHED:
-                self._unreached.setdefault(contact.node_id, (self._clock(), contact))
             self._troubles.pop(contact.node_id, None)
             if finding.trouble:
+                self._members.doubt_way(contact)
                 self._troubles[contact.node_id] = contact.incarnation, finding.trouble
             if len(self._troubles) > MAX_UNREACHED:
                 del self._troubles[next(iter(self._troubles))]
@@ -79,11 +75,13 @@ class PeerReach:
             reply(DialBack(offers_relay=offers))
 
     def why_not_dialled(self, contact: Contact) -> str:
-        """Cause and remedy, if this node has no way to one that has asked it to dial back; else ""."""
+        """Cause and remedy, if this node has no way to one that lists relays, or has asked to be dialled; else ""."""
         incarnation, trouble = self._troubles.get(contact.node_id, (0, ""))
-        if incarnation != contact.incarnation:
-            return ""
         own, first = self._members.record, contact.introduction_port
+        if incarnation != contact.incarnation:
+            if not relays_of(contact):
+                return ""
+            trouble = "it has said so itself"
         if relays := [via.relay for via in relays_of(contact) if via.relay != own.node_id]:
             remedy = f"this node does not get through its relay {relays[0]}: let it reach all ten ports of that node"
         elif own.relay_part != RelayPart.OFFERS:
@@ -126,16 +124,6 @@ class PeerReach:
             self._introductions.dial(*finding.address, persistent=False)
 
     def review(self, now: float) -> None:
-        if self._looks:
-            self._look_again(now)
-        for node_id, (since, contact) in list(self._unreached.items()):
-            if self._links.connected_route(node_id) is not None:
-                del self._unreached[node_id]
-            elif now - since > SETTLE_S * self._settings.slowness:
-                del self._unreached[node_id]
-                self._members.cannot_dial(contact)
-
-    def _look_again(self, now: float) -> None:
         members = self._members.view.members
         for node_id, (due, looks) in list(self._looks.items()):
             route, member = self._links.route_of(node_id), members.get(node_id)

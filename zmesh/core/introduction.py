@@ -198,6 +198,7 @@ SLOW_DIAL_TIMEOUTS = (
 MAX_DIALS = 64  # open at once; others wait, so that a flood of addresses uses no more sockets
 MAX_SEEDS = 256
 NO_ANSWER = "no answer"
+OWN_ADDRESS = "this node has the same address"
 # refusals that end without any action by this node
 PASSING = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded", "revoked"))
 
