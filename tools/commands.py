@@ -110,8 +110,9 @@ class CommandContext:
         raise UnknownAgent(f"no agent has {what}{self._meant(to)} ('zmesh agents' lists them){self.why_missing()}")
 
     def why_missing(self) -> str:
-        """The end of an error about an unknown agent, if a peer has no way to this node."""
-        return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind == "not_dialled"][:1])
+        """The end of an error about an unknown agent, if connections to a peer work in only one direction."""
+        kinds = ("not_dialled", "one_sided")
+        return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind in kinds][:1])
 
     async def _until_there(self, to: int | Capability) -> None:
         async for _ in self.network.registry.watch():  # yields the existing agents first

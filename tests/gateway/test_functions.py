@@ -19,7 +19,7 @@ from tests.gateway.gateways import gateway, new_token, shown
 from tests.gateway.shop import FUNCTIONS, label
 from tests.gateway.simulated import at_desk
 from tests.gateway.test_mcp import META, call_of, told
-from tests.integration.meshes import PATIENCE_S, in_loop
+from tests.integration.meshes import PATIENCE_S, in_loop, node_of
 from zmesh.gateway.assistant import Assistant
 from zmesh.gateway.function_tools import MOST_COLLECTED_BYTES
 from zmesh.gateway.mcp import LISTEN, LOOK_AGAIN_S, SUBSCRIPTION
@@ -201,6 +201,14 @@ async def test_an_unknown_name_gets_the_nearest_ones(desk):
     status, _, content, _ = await post(desk, token, "Lable", {})
     assert (status, "did you mean 'label'?" in json.loads(content)["text"]) == (404, True)
     assert await told(desk, token, "call", name="spel") == "no node serves the function 'spel'; did you mean 'spell'?"
+
+
+@at_desk
+async def test_an_unknown_name_hints_at_a_node_without_a_way_and_does_not_name_it(desk):
+    token = await open_shop(desk)
+    node_of(desk.network)._incidents.begin(zmesh.IncidentKind.ONE_SIDED, source="laptop", reason="laptop is hidden")
+    for text in (await post(desk, token, "none", {}))[2].decode(), await told(desk, token, "call", name="none"):
+        assert ("only one direction: 'zmesh doctor'" in text, "laptop" in text) == (True, False)
 
 
 @at_desk

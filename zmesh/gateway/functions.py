@@ -26,6 +26,7 @@ MARK: Final = "function"  # the key in the metadata of an agent that serves one
 ASK: Final = "ask"
 ALL_KNOWN: Final = "; capabilities known: "  # in the registry's error
 ALONE: Final = " (no other node of the mesh has been found)"
+NO_WAY: Final = " (connections to a node work in only one direction: 'zmesh doctor' on the gateway's machine says why)"
 MOST_PROGRESS: Final = 100  # reports that wait for a slow reader; then the oldest are dropped
 MOST_NAMED: Final = 10  # functions in the text of an error
 
@@ -124,7 +125,14 @@ async def function_named(rights: Rights, name: str) -> FunctionInfo:
 
 def unknown_function(rights: Rights, name: str) -> UnknownFunction:
     """The error for a name that nobody serves, with the nearest ones that the caller may ask."""
-    return UnknownFunction(f"no node serves the function {name!r:.200}{_advice(rights, name, _served(rights))}")
+    advice = _advice(rights, name, _served(rights)) + _no_way(rights)
+    return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
+
+
+def _no_way(rights: Rights) -> str:
+    """The problem's own text has names and addresses that the caller may not see."""
+    kinds = {problem.kind for problem in rights.network.problems()}
+    return NO_WAY if kinds & {"not_dialled", "one_sided"} else ""
 
 
 @contextlib.contextmanager
@@ -144,8 +152,10 @@ def explained(rights: Rights, capability: str, error: NetworkError) -> NetworkEr
     known = {name for agent in there for name in agent.capabilities}
     if capability in known and ALL_KNOWN not in str(error):  # it says why its agents get no work
         return error
-    advice = _advice(rights, capability, known) + (ALONE if rights.network.registry.has_met_nobody else "")
-    return UnknownAgent(f"no active agent has the capability {capability!r:.200}{advice}")
+    why = _no_way(rights) or (ALONE if rights.network.registry.has_met_nobody else "")
+    return UnknownAgent(
+        f"no active agent has the capability {capability!r:.200}{_advice(rights, capability, known)}{why}"
+    )
 
 
 def _served(rights: Rights) -> set[str]:
