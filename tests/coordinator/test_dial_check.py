@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from types import SimpleNamespace
 
-from zmesh import DialCheck, NodeInfo, NodeStatus
+from zmesh import DialCheck, Incident, NetworkConfig, NodeInfo, NodeStatus
 from zmesh.coordinator.dial_check import check_dialling
 from zmesh.core.membership.messages import NodeRecord, RelayPart, Via
 from zmesh.testing import World, direct
-from zmesh.tools.doctor import dial_findings, relay_findings
+from zmesh.tools.doctor import dial_findings, members, relay_findings
 
 
 def record(name: str, **fields: object) -> NodeRecord:
@@ -56,3 +57,27 @@ def test_doctor_calls_only_a_proven_way_ok() -> None:
         ("c", None),
     ]
     assert findings[1].text == "a cannot dial this node (closed), and reaches it through the relay of a"
+
+
+def listed(name: str, status: NodeStatus = NodeStatus.ACTIVE, **fields: object) -> NodeInfo:
+    return NodeInfo(
+        node_id=name, status=status, address="10.0.0.1", port=7650, incarnation=1, last_heartbeat=1, **fields
+    )
+
+
+def test_doctor_names_this_nodes_relays_once_all_are_gone() -> None:
+    laptop, gone = listed("laptop", is_self=True, relays=("server", "spare")), listed("server", NodeStatus.DISCONNECTED)
+    assert relay_findings([laptop, gone, listed("spare")], ()) == []
+    assert [each.text for each in relay_findings([laptop, gone], ())] == ["this node's relay, server or spare, is gone"]
+
+
+def test_doctor_gives_the_missing_way_as_the_reason_for_a_silent_member(tmp_path: Path) -> None:
+    silent = [listed(name, NodeStatus.INACTIVE) for name in ("server", "desk")]
+    network = SimpleNamespace(
+        registry=SimpleNamespace(nodes=lambda: silent, agents=list),
+        problems=lambda: [Incident(kind="not_dialled", source="server", reason="it has no way back", count=1)],
+        config=NetworkConfig(home=tmp_path),
+        info=lambda: SimpleNamespace(mesh="default", relays=()),
+    )
+    server, desk = members(network)
+    assert (server.advice, desk.advice.split()[0]) == ("it has no way back", "check")

@@ -213,10 +213,14 @@ class Orders:
     async def end_flow(self) -> list[str]:
         """The words that must arrive: those of durable messages, and those that were acknowledged."""
         assert self._flow is not None
+
+        async def has_flowed() -> bool:
+            return any(receipt.is_delivered for receipt in self._receipts.values())
+
+        await until(has_flowed)  # the first durable message may have waited for the disk until now
         assert not self._flow.done(), self._flow.exception()
         self._flow.cancel()
         acknowledged = [word for word, receipt in self._receipts.items() if receipt.is_delivered]
-        assert acknowledged
         return [*acknowledged, *self._stored]
 
     async def time_requests(self, to: int, count: int, size: int) -> list[int]:

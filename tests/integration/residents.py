@@ -92,9 +92,12 @@ class Resident:
         return dict(soon(found, lambda: f"{self.name} does not see {other.name} with {fields}: {self('members')}"))
 
     def says(self, part: str) -> str:
-        """Wait for an incident with this in its reason, and return the reason."""
-        found = soon(lambda: [each for *_, each in self("incidents") if part in each], lambda: self("incidents"))
-        return str(found[0])
+        """Wait for an incident with this in its reason, and return the reason. That of a problem may change."""
+
+        def reasons() -> list[str]:
+            return [reason for *_, reason in (*self("incidents"), *self("problems"))]
+
+        return str(soon(lambda: [each for each in reasons() if part in each], reasons)[0])
 
 
 class Residents:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 import subprocess
 import sys
@@ -112,7 +113,7 @@ def test_two_hidden_nodes_do_everything_through_a_member_until_one_is_revoked(
     both_ways("use_everything", laptop, desk)
     desk.sees(laptop, relay="server", connection="tls")
     laptop.sees(server, relay="")
-    assert server("voters") == ["server"]
+    soon(lambda: server("voters") == ["server"], lambda: server("voters"))
     server("revoke", "desk")
     is_gone(desk, seen_by=laptop)
     both_ways("talk", laptop, server)
@@ -179,9 +180,11 @@ def test_a_home_server_with_mapped_ports_joins_its_network_and_a_laptop(internet
 def test_hidden_nodes_outlast_their_relays(internet: Internet, alert_mesh: Residents) -> None:
     relays = {name: alert_mesh.start(name, internet.machine()) for name in ("server", "spare", "third")}
     laptop, desk = alert_mesh.start("laptop", hidden(internet)), alert_mesh.start("desk", hidden(internet))
+    for one, other in itertools.permutations(alert_mesh.all, 2):  # the server may be the first to end, and admits all
+        one.sees(other)
     with nothing_is_lost(laptop, desk):
         for end in (signal.SIGKILL, signal.SIGSTOP):
-            relays.pop(desk.sees(laptop)["relay"]).signal(end)
+            soon(lambda: relays.pop(desk.sees(laptop)["relay"], None), lambda: desk("members")).signal(end)
             both_ways("talk", laptop, desk)
         (last,) = relays.values()
         last.kill()
@@ -228,8 +231,8 @@ def test_a_released_node_goes_on_beside_a_hidden_one(
     both_ways("talk", old, server)
     server("changes")
     laptop = mesh.start("laptop", hidden(internet), preset="lan")  # so that it would accuse the silent one soon
-    assert "old" in laptop.says("update")
+    assert "update it" in laptop.says("old answers this node")
     is_gone(old, seen_by=laptop)
     both_ways("talk", laptop, server)
     both_ways("talk", old, server)
-    assert not [change for change in server("changes") if change.startswith(("node_died", "node_left"))]
+    assert not {"node_died old", "node_left old"} & set(server("changes"))

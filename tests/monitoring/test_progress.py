@@ -104,6 +104,19 @@ async def test_subscriptions_that_never_arrive_are_a_problem(mesh: SimulatedMesh
 
 @pytest.mark.slow
 @simulated
+async def test_no_port_is_blamed_for_the_groups_of_a_node_that_is_silent(mesh: SimulatedMesh) -> None:
+    await mesh.node("a")
+    swallow(mesh, "a", Subscribe)
+    b = await mesh.node("b")
+    await until(lambda: len(b.registry.nodes()) == 2, "b knows a")
+    await asyncio.sleep(6)
+    mesh.simulation.pause("a")
+    await asyncio.sleep(8)
+    assert [node.status for node in b.registry.nodes() if not node.is_self] == [zmesh.NodeStatus.INACTIVE]
+    assert [each for each in b.past_incidents() if each.kind == "groups_stalled"] == []
+
+
+@simulated
 async def test_large_messages_to_a_group_that_never_arrive_are_a_problem(mesh: SimulatedMesh) -> None:
     a, b = await mesh.pair()
     seven, nine = await agents(a, b, b_handler=picky)
