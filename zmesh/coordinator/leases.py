@@ -134,7 +134,8 @@ class TrustNotes:
         while True:
             try:
                 notes, _ = await self._store.items(self._prefix, ANSWER_S)
-                return [note for note in notes if not await self._has_holder(note.key)]
+                are_held = await asyncio.gather(*(self._has_holder(note.key) for note in notes))  # in one round trip
+                return [note for note, is_held in zip(notes, are_held, strict=True) if not is_held]
             except NetworkError as error:
                 logger.debug("%s cannot be read now: %s", self._prefix, error)
                 await asyncio.sleep(AGAIN_S)
