@@ -29,6 +29,7 @@ class IncidentKind(enum.StrEnum):
     SEED_UNANSWERED = "seed_unanswered"  # a given address does not answer, and is tried again
     DISCOVERY_FAILED = "discovery_failed"  # a way to find other nodes does not work
     NOT_ADVERTISED = "not_advertised"  # a mapped port that this node was told to announce leads to another program
+    UNUSABLE_ADDRESS = "unusable_address"  # this node was told to announce an address that others cannot dial
     ADDRESSES_UNREADABLE = "addresses_unreadable"  # the file with the addresses of members cannot be read
     ADDRESSES_NOT_STORED = "addresses_not_stored"  # the file with the addresses of members cannot be written
     OTHER_MESH = "other_mesh"  # another mesh is nearby, or a peer sent a ruling or a policy of another mesh

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from zmesh.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_address, parse_peer_address
 from zmesh.coordinator.coordinator import Coordinator, Maintenance, PeerCache, flushed, take_later_number
 from zmesh.coordinator.mesh_policy import MeshPolicy
+from zmesh.coordinator.missing_ways import HALF_CONNECTED, MissingWays
 from zmesh.coordinator.pairing import Greeting, NearbyMesh, Pairing, how_to_join
 from zmesh.coordinator.partitions import Partitions
 from zmesh.core.life import LossCause
@@ -153,12 +154,15 @@ class Node:
     def _make_parts(self, config: NetworkConfig, credentials: NodeCredentials, *, is_late: bool) -> None:
         self.control = self._planes.control
         self.record = self._planes.make_record()
+        self.missing_ways = MissingWays(
+            self.record.node_id, self._planes.problems, credentials.neighbours, self._loop.time
+        )
         self.registry = Registry(
             self.control.last_heard_ms,
             self._wall_ms,
             self._note_shared_id,
             self._planes.carrier.connection_to,
-            self.why_not_dialled,
+            self.missing_ways.reason,
         )
         identity = self._identity
         verifier = Verifier(identity.mesh_id, identity.authority_public)
@@ -606,19 +610,10 @@ class Node:
             dial=self.control.dial,
             look=self._dial_neighbours,
             incidents=self._incidents,
-            awaited=lambda: self.control.awaited() | self._half_connected(),
+            awaited=lambda: self.control.awaited() | self.missing_ways.peers(),
             has_bootstrap=has_bootstrap,
             news=self.plane.runtime.alarms.news(),
         )
-
-    def _half_connected(self) -> set[str]:
-        """The peers that were found, but with connections in only one direction."""
-        kinds = (IncidentKind.NOT_DIALLED, IncidentKind.ONE_SIDED)
-        return {problem.source for problem in self._planes.problems() if problem.kind in kinds}
-
-    def why_not_dialled(self) -> str:
-        """The cause and the remedy if a peer answers this node and has no way back; else ""."""
-        return next((each.reason for each in self._planes.problems() if each.kind == IncidentKind.NOT_DIALLED), "")
 
     def _dial_neighbours(self) -> None:
         """Connect to the other nodes of this key directory. They run on this machine, and need no discovery."""
@@ -636,6 +631,9 @@ class Node:
     def _take_incident(self, incident: Incident) -> None:
         if incident.kind == IncidentKind.FOREIGN_MESH:
             self.pairing.refused_at(incident.source)
+        elif incident.kind in HALF_CONNECTED and not self.is_leaving:
+            rest = partial(self.plane.runtime.alarms.pulses, 1)
+            self._tasks.spawn(self.missing_ways.keep_telling(self._tell_neighbours, rest), "note of a missing way")
         self._report(incident)
 
     async def wait_until_found(self, addresses: Sequence[str], *, allow_other_mesh: bool) -> None:
@@ -829,7 +827,8 @@ class Node:
 
     def _hosts_changed(self, hosts: tuple[str, ...], more: tuple[tuple[str, int], ...]) -> None:
         self._change_record(hosts=hosts, more_addresses=more)
-        self._tell_neighbours()
+        with suppress(KeystoreError):  # the disk is full, which is reported
+            self._tell_neighbours()
 
     def _tell_neighbours(self) -> None:
         """Note in the key directory where this node is. Programs here may not reach an advertised address."""
@@ -838,7 +837,8 @@ class Node:
         # A node that listens at one address and announces another may be meant to be reached through a proxy.
         is_needed = self.record.more_addresses or (self.config.advertise and host == "127.0.0.1")
         inside = [endpoint_of(host, port)] if is_needed else []
-        self.credentials.announce(tuple(dict.fromkeys((*info.addresses, *inside))), info.relays)
+        addresses = tuple(dict.fromkeys((*info.addresses, *inside)))
+        self.credentials.announce(addresses, info.relays, self.missing_ways.own_reason())
 
     def renumber(self, above: int) -> None:
         """Take a greater incarnation, because the mesh remembers a later start of this node."""

@@ -141,7 +141,7 @@ class NodeCredentials(Protocol):
     async def remember(self, addresses: Sequence[str]) -> None:
         """Store addresses of members for the next start. Raises ``KeystoreError``."""
 
-    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
         """Announce this node's addresses to the other nodes of this machine."""
 
     def authority_part(self) -> AuthorityPart:

@@ -15,6 +15,7 @@ import pytest
 
 from tests.discovery.clock import run_virtually
 from tests.namespaces import Machine, MachineFactory
+from zmesh.config import parse_advertised
 from zmesh.discovery import addresses
 from zmesh.discovery.addresses import (
     BootstrapDiscovery,
@@ -29,6 +30,7 @@ from zmesh.discovery.addresses import (
     reachable_hosts,
     usable_addresses,
     watch_addresses,
+    why_unusable,
 )
 from zmesh.errors import ConfigurationError
 from zmesh.incidents import IncidentLog
@@ -358,3 +360,22 @@ def test_no_address_is_a_state_of_its_own() -> None:
 def test_text_that_is_no_address_is_refused_at_once() -> None:
     with pytest.raises(ConfigurationError, match="udp://"):
         BootstrapDiscovery(["udp://10.0.0.5"], Tasks(IncidentLog(print)), found=print, failed=print)
+
+
+@pytest.mark.parametrize(
+    ("listen", "advertise", "part"),
+    [
+        ("*", ["localhost"], "other machines cannot dial"),
+        ("*", ["::1", "LOCALHOST"], "other machines cannot dial"),
+        ("*", ["203.0.113.5", "Auto"], "takes 'Auto' for a host's name"),
+        ("*", ["wlp3s0:17650"], "the name of an interface"),
+        ("*", ["lo"], "give its address, 127.0.0.1"),
+        ("*", [], ""),
+        ("*", ["localhost", "nas"], ""),
+        ("*", ["localhost:17650"], ""),  # a container's published port, for its host
+        ("127.0.0.1", ["localhost"], ""),
+    ],
+)
+def test_an_advertised_host_that_others_cannot_dial_is_explained(listen: str, advertise: list[str], part: str) -> None:
+    why = why_unusable(listen, list(map(parse_advertised, advertise)))
+    assert part in why if part else not why

@@ -31,3 +31,12 @@ def test_only_the_node_to_which_a_mapping_leads_announces_it(home: Path) -> None
                 assert f"tcp://127.0.0.1:{second.registry.nodes()[0].port}" == inner
 
     zmesh.run(main())
+
+
+def test_a_node_warns_of_a_word_that_is_no_host_and_starts(home: Path) -> None:
+    async def main() -> None:
+        config = zmesh.NetworkConfig(home=home, listen=f"tcp://127.0.0.1:{node_port()}", mdns=False, advertise="auto")
+        async with zmesh.AgentNetwork(config) as network:
+            assert "unusable_address" in [each.kind for each in network.past_incidents()]
+
+    zmesh.run(main())

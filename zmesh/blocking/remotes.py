@@ -360,7 +360,7 @@ async def _in_line(network: AgentNetwork, remote: BaseRemote, payload: bytes) ->
 
 
 def nobody_there(network: AgentNetwork, what: str) -> UnknownFunction:
-    if why := network._joined.why_not_dialled():
+    if why := network._joined.missing_ways.reason():
         return UnknownFunction(f"{what}: {why}")
     reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
     return UnknownFunction(

@@ -38,6 +38,7 @@ from zmesh.discovery.addresses import (
     Announcement,
     OwnAddresses,
     machine_id,
+    why_unusable,
 )
 from zmesh.discovery.search import Discovery
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
@@ -268,6 +269,9 @@ class OpenZmqPlanes:
     ) -> Discovery:
         if self._why_unmapped and "advertise" not in self._config.found_elsewhere:
             incidents.report(IncidentKind.NOT_ADVERTISED, source=record.node_id, reason=self._why_unmapped, always=True)
+        advertise = tuple(map(parse_advertised, self._config.advertise))
+        if not self._config.client and (why := why_unusable(self._listen_host, advertise)):
+            incidents.report(IncidentKind.UNUSABLE_ADDRESS, source=record.node_id, reason=why, always=True)
         own = Announcement(
             node_id=record.node_id,
             mesh=self._credentials.identity.mesh,
@@ -600,8 +604,8 @@ class KeystoreCredentials(Struct, frozen=True):
     async def remember(self, addresses: Sequence[str]) -> None:
         await in_thread(self.claim.remember, addresses)
 
-    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
-        self.claim.announce(addresses, relays)
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
+        self.claim.announce(addresses, relays, no_way)
 
     def authority_part(self) -> AuthorityPart:
         return self.keystore.authority_part()

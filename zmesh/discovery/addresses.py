@@ -42,6 +42,8 @@ MAX_KNOWN = 1024  # announcements of one kind that are stored
 OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")  # names of interfaces
 MAX_HOST_LENGTH = 255
 _LABEL_BYTES = 63  # of one part of a DNS name
+_LIKE_AN_INTERFACE = re.compile(r"(eth|en|eno|ens|wlan|tun|utun|wg|tailscale)\d|(en|wl)p\d+s\d+")
+_NO_HOST = re.compile(r"auto|any|all|default|public|external|none|off|no|false|on|yes|true", re.IGNORECASE)
 _NOT_IN_LABEL = re.compile(r"[^A-Za-z0-9-]")
 
 T = TypeVar("T")
@@ -73,6 +75,26 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
     if listen_host in IPV4_WILDCARDS:
         usable = [address for address in usable if ":" not in address]
     return tuple(usable if len(usable) <= MAX_HOSTS else most_useful(usable, _interface_addresses()))
+
+
+def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) -> str:
+    """Cause and remedy if ``advertise`` looks like a mistake, or "". It is no error: any name may be a host's."""
+    interfaces = _interface_addresses() if any(not is_numeric(host) for host, _ in advertise) else {}
+    leave_out = "or leave the setting out, and the node announces the addresses of this machine"
+    for host, _ in advertise:
+        if host in interfaces.values() or _LIKE_AN_INTERFACE.fullmatch(host):
+            found = best_first(address for address, name in interfaces.items() if name == host)
+            address = f"its address, {found[0]}" if found else "an address"
+            return f"advertise takes a host, and {host!r} is the name of an interface: give {address}, {leave_out}"
+        if _NO_HOST.fullmatch(host):
+            return f"advertise takes {host!r} for a host's name: give the address at which others dial, {leave_out}"
+    is_only_local = all(is_loopback(host.lower()) and port is None for host, port in advertise)
+    if advertise and is_only_local and not is_loopback(listen_host):
+        return (
+            f"advertise has only {advertise[0][0]!r}, which other machines cannot dial: give the address at which they "
+            f"do, {leave_out}. To keep them out, use --listen tcp://127.0.0.1:7650"
+        )
+    return ""
 
 
 class OwnAddresses(Struct, frozen=True):

@@ -596,6 +596,7 @@ class RunningNode(Struct, frozen=True):
     pid: int  # the id of its process
     addresses: tuple[str, ...]  # "tcp://HOST:PORT" of its introduction port, best first
     relays: tuple[str, ...] = ()  # the members that forward to it, because some nodes cannot dial it
+    no_way: str = ""  # cause and remedy, while its connections with a peer work in only one direction
 
 
 class StateFiles(NamedTuple):
@@ -649,14 +650,15 @@ class IdentityLock:
         if self._directory is not None:
             write_private(self._directory / ADDRESSES, "".join(f"{address}\n" for address in addresses).encode())
 
-    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
         """Announce the node to other programs of this home directory. ``addresses`` are "tcp://HOST:PORT", best first.
 
         Does nothing for a client. Raises ``KeystoreError``.
         """
         if self._directory is not None:
             content = {"node_id": self.identity.node_id, "pid": os.getpid(), "addresses": list(addresses)}
-            write_private(self._directory / ANNOUNCEMENT, json.dumps(content | {"relays": list(relays)}).encode())
+            content |= {"relays": list(relays), "no_way": no_way}
+            write_private(self._directory / ANNOUNCEMENT, json.dumps(content).encode())
 
     def renumber(self, now_ms: int, above: int) -> int:
         """Choose a new incarnation, store it and return it. Raises ``KeystoreError``.
@@ -812,7 +814,7 @@ class NodeStore:
         try:
             content = json.loads(data)
             addresses, relays = tuple(map(str, content["addresses"])), tuple(map(str, content.get("relays", ())))
-            return RunningNode(name, int(content["pid"]), addresses, relays)
+            return RunningNode(name, int(content["pid"]), addresses, relays, str(content.get("no_way", "")))
         except (ValueError, KeyError, TypeError):
             raise KeystoreError(f"the file {path} is damaged: remove it") from None
 

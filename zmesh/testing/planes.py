@@ -739,7 +739,7 @@ class SimulatedCredentials:
     async def remember(self, addresses: Sequence[str]) -> None:
         pass
 
-    def announce(self, addresses: Sequence[str], relays: Sequence[str] = ()) -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
         pass
 
     def authority_part(self) -> AuthorityPart:
