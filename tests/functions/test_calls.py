@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 import zmesh
+from tests.integration.meshes import node_of
 from tests.testing.directed import directed
 from zmesh.core.membership.messages import Via
 from zmesh.functions.catalog import hash_of
@@ -165,7 +166,7 @@ async def test_a_function_of_a_node_that_has_just_started_is_found_and_a_mistake
 async def test_only_a_young_node_waits_for_a_silent_worker_and_only_for_a_relayed_one(mesh, via):
     b = await mesh.node("b")
     await serve(b, add)
-    await b.call(lambda: b.network._joined._change_record(via=via))
+    await b.call(lambda: node_of(b.network).control.update_record(via=via))
     a = await mesh.node("a")
     for is_young in (True, False):
         await asyncio.sleep(0.5 if is_young else 5.0)

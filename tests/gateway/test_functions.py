@@ -206,7 +206,9 @@ async def test_an_unknown_name_gets_the_nearest_ones(desk):
 @at_desk
 async def test_an_unknown_name_hints_at_a_node_without_a_way_and_does_not_name_it(desk):
     token = await open_shop(desk)
-    node_of(desk.network)._incidents.begin(zmesh.IncidentKind.ONE_SIDED, source="laptop", reason="laptop is hidden")
+    node_of(desk.network).plane.runtime.incidents.begin(
+        zmesh.IncidentKind.ONE_SIDED, source="laptop", reason="laptop is hidden"
+    )
     for text in (await post(desk, token, "none", {}))[2].decode(), await told(desk, token, "call", name="none"):
         assert ("only one direction: 'zmesh doctor'" in text, "laptop" in text) == (True, False)
 
