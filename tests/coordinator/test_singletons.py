@@ -212,6 +212,21 @@ async def test_a_take_over_is_quick_again_once_the_leader_is(mesh):
     await work.until_begun("first", "hub", within_s=2.0)
 
 
+@pytest.mark.slow
+@directed
+async def test_two_outages_in_a_row_delay_a_take_over_only_as_long_as_the_holder_has_promised(mesh):
+    work = Work(mesh)
+    first, _, _ = await holder_and_next(mesh, work)
+    for _ in range(2):
+        with mesh.paused("hub"):
+            await asyncio.sleep(1.3)
+        await asyncio.sleep(0.03)
+    await asyncio.sleep(8.0)
+    assert (work.begun, bool(first.incidents("slow_lease"))) == (["first"], True)
+    mesh.kill("first")
+    await work.until_begun("first", "hub", within_s=2.0)
+
+
 @directed
 async def test_work_survives_an_event_loop_that_stands_still(mesh):
     work = Work(mesh)

@@ -266,6 +266,7 @@ class HeldLeases:
         self._failures = 0  # in a row
         self._took_s = deque([0.0] * MEASURED, MEASURED)
         # How long renewals take now. The slowest is left out: one election or pause does not make the store slow.
+        # Two quick ones in a row end a slowness: long leases are seldom renewed, so five would take long.
         self.renewal_s = 0.0
 
     def hold(self, lease: HeldLease, lost: Callable[[], None]) -> None:
@@ -343,7 +344,7 @@ class HeldLeases:
             return  # the next turn tries again, until the lease expires
         self._failure, self._failures = None, 0
         self._took_s.append(self._clock() - asked_at)
-        self.renewal_s = sorted(self._took_s)[-2]
+        self.renewal_s = min(sorted(self._took_s)[-2], max(self._took_s[-1], self._took_s[-2]))
         for lease in renewed:
             if lease in self._held:
                 self._held[lease][0].renewed(asked_at)
