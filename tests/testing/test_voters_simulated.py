@@ -106,6 +106,14 @@ async def test_a_patient_call_outlasts_the_creation_of_the_store(mesh: DirectedM
     assert mesh.now - began > TIMEOUT_S
 
 
+@directed
+async def test_a_chosen_limit_holds_while_the_store_is_created(mesh: DirectedMesh) -> None:
+    node = await mesh.node("a", preset="patient")
+    node.host.disk.conditions.sync_s = 0.7
+    with pytest.raises(zmesh.MinorityPartition):
+        await node.call(node.network.state.strong("plan", timeout_s=1.0).put, b"go")
+
+
 @simulated
 async def test_a_node_that_starts_while_the_voters_are_off_names_them(mesh: SimulatedMesh) -> None:
     server = await mesh.node("a")

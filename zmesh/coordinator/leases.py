@@ -134,7 +134,10 @@ class TrustNotes:
         while True:
             try:
                 notes, _ = await self._store.items(self._prefix, ANSWER_S)
-                are_held = await asyncio.gather(*(self._has_holder(note.key) for note in notes))  # in one round trip
+                reads = [self._has_holder(note.key) for note in notes]
+                are_held = await asyncio.gather(*reads, return_exceptions=True)  # one round trip; no read is left over
+                if errors := [each for each in are_held if isinstance(each, BaseException)]:
+                    raise errors[0]
                 return [note for note, is_held in zip(notes, are_held, strict=True) if not is_held]
             except NetworkError as error:
                 logger.debug("%s cannot be read now: %s", self._prefix, error)

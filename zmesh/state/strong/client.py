@@ -36,6 +36,7 @@ from zmesh.security.pauses import Pauses
 from zmesh.state.strong.absence import Attendance, explain_missing
 from zmesh.state.strong.store import (
     REFUSED_RETRY,
+    TIMEOUT_S,
     ChangesGone,
     StrongMember,
     StrongStatus,
@@ -124,8 +125,8 @@ class StrongClient(StrongStore):
 
     def _with_creation(self, timeout_s: float) -> float:
         """Creating the store takes some forty syncs, and a write one. A patient node leaves its disk time for them."""
-        is_longer = self._least_wait_s > timeout_s and self._attendance.is_to_be_created
-        return self._least_wait_s if is_longer else timeout_s
+        is_default = timeout_s == TIMEOUT_S  # a limit that the program has chosen holds
+        return max(timeout_s, self._least_wait_s) if is_default and self._attendance.is_to_be_created else timeout_s
 
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
