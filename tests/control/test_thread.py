@@ -226,7 +226,7 @@ def test_a_firewall_is_named_also_after_its_node_was_taken_for_dead(
 def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The search for its old ports fails only after it is back."""
+    """The search for its old ports fails only after it is back, unless one for its new ports replaces it."""
     failed: list[str] = []
     introduction_failed = Members.introduction_failed
 
@@ -244,11 +244,12 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
             wait_for(lambda: time.monotonic() > connected_at + EAGER.redial_interval_s, "a may look for b again")
             b.stop(goodbye=False)
         wait_for(lambda: a.plane.statistics().dials_opened > dials, "a looks for b")
+        dials = a.plane.statistics().dials_opened
         with Node(b.identity) as again:
             again.dial(a)
             wait_until_all_see_all(a, again)
-            wait_for(lambda: failed, "the search has failed")
-            assert failed == [NO_ANSWER]
+            wait_for(lambda: failed or a.plane.statistics().dials_opened > dials, "the search has ended")
+            assert set(failed) <= {NO_ANSWER}
             assert a.incidents("one_sided") == []
 
 
