@@ -37,7 +37,12 @@ class Group:
         self.requests = GroupRequests(loop, lambda: self.now, self._ask, lambda: ["a"], lambda _: ())
         watches = WatchClient(loop, lambda node_id, message: None, lambda: ["a"])
         self.client = StrongClient(
-            lambda: self.now, self.requests, watches, lambda: True, SimpleNamespace(absence=""), list
+            lambda: self.now,
+            self.requests,
+            watches,
+            lambda: True,
+            SimpleNamespace(absence="", is_to_be_created=False),
+            list,
         )
 
     async def __aenter__(self) -> Self:
