@@ -470,8 +470,8 @@ class Workplace:
         return self.dropped[name] > 0
 
 
-def play(scenario: Callable[[Workplace], Coroutine[Any, Any, None]]) -> Workplace:
-    simulation = Simulation(0)
+def play(scenario: Callable[[Workplace], Coroutine[Any, Any, None]], seed: int = 0) -> Workplace:
+    simulation = Simulation(seed)
     mesh = Workplace(simulation)
     try:
         direct(simulation.world, scenario(mesh))
@@ -494,16 +494,20 @@ async def return_to_the_store_first(mesh: Workplace) -> None:
     await mesh.until_answered_by(b"back", b"steady")
 
 
-def test_a_node_that_returns_takes_no_work_from_one_that_it_still_takes_for_dead() -> None:
-    mesh = play(return_to_the_store_first)
+RETURN_SEEDS = (1, 2, 3)  # the two hosts race to end each other's leases, so a wrong view does harm only in some runs
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", RETURN_SEEDS)
+def test_a_node_that_returns_takes_no_work_from_one_that_it_still_takes_for_dead(seed: int) -> None:
+    mesh = play(return_to_the_store_first, seed)
     assert (mesh.holders, mesh.has_dropped_agents("steady")) == (["back", "steady"], False)
 
 
 @pytest.mark.slow
 def test_it_would_if_it_trusted_its_view_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Partitions, "knows_the_dead", lambda _self: True)
-    mesh = play(return_to_the_store_first)
-    assert len(mesh.holders) == 3  # the hosts of keyed agents race to end each other's lease, and either may win
+    assert any(len(play(return_to_the_store_first, seed).holders) > 2 for seed in RETURN_SEEDS)
 
 
 def policy_for(*hosts: str) -> bytes:
