@@ -27,7 +27,7 @@ import msgspec
 import zmesh
 from zmesh.tools import cli, node
 
-RELEASES = [Path(__file__).with_name(commit) for commit in ("3bc55f2", "380d5272")]  # the oldest first
+RELEASES = [Path(__file__).with_name(commit) for commit in ("3bc55f2", "380d5272", "24b7f1a7")]  # the oldest first
 PUBLIC = (
     "zmesh",
     "zmesh.errors",
